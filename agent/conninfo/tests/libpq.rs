@@ -30,14 +30,15 @@ struct Libpq {
     version: c_int,
 }
 
-/// That of the newest server that the tests know, or the machine's own.
+/// The library that `PGCTL_TEST_LIBPQ` names, then the system's.
 fn candidates() -> Vec<PathBuf> {
-    let servers = std::env::var("PGCTL_TEST_PG_BINDIRS").unwrap_or_default();
-    let beside = servers.split(':').rev().filter_map(|bin| {
-        let lib = Path::new(bin).ancestors().nth(3)?;
-        Some(lib.join("x86_64-linux-gnu/libpq.so.5")).filter(|file| file.exists())
-    });
-    beside.chain(["libpq.so.5".into()]).collect()
+    let named = std::env::var_os("PGCTL_TEST_LIBPQ").map(PathBuf::from);
+    named.into_iter().chain(["libpq.so.5".into()]).collect()
+}
+
+fn libpq_18() -> Option<&'static Libpq> {
+    let reason = "PGCTL_TEST_LIBPQ does not name libpq 18 or later";
+    libpq().filter(|libpq| test_support::require("libpq-18", libpq.version >= 180_000, reason))
 }
 
 fn libpq() -> Option<&'static Libpq> {
@@ -46,7 +47,7 @@ fn libpq() -> Option<&'static Libpq> {
         .get_or_init(|| {
             let found = candidates().into_iter().find_map(|file| load(&file));
             if found.is_none() {
-                eprintln!("skipped: there is no libpq.so.5 to compare with");
+                test_support::skip("libpq", "could not load libpq.so.5");
             }
             found
         })
@@ -209,7 +210,7 @@ fn strings_of_the_manual_and_odd_ones_are_read_alike() {
 
 #[test]
 fn every_keyword_of_the_newest_libpq_is_known() {
-    let Some(libpq) = libpq().filter(|libpq| libpq.version >= 180_000) else {
+    let Some(libpq) = libpq_18() else {
         return;
     };
     let empty = CString::new("").expect("no NUL");
@@ -260,7 +261,7 @@ fn refused_by_libpq(libpq: &Libpq, text: &str) -> Option<String> {
 
 #[test]
 fn values_are_refused_before_a_server_is_looked_for_as_libpq_refuses_them() {
-    let Some(libpq) = libpq().filter(|libpq| libpq.version >= 180_000) else {
+    let Some(libpq) = libpq_18() else {
         return;
     };
     let nowhere = Path::new("/nowhere");

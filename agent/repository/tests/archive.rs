@@ -434,7 +434,7 @@ impl Drop for SmallDisk {
 async fn a_full_disk_takes_nothing_half_and_goes_on_once_there_is_room() {
     let folder = tempfile::tempdir().expect("a folder");
     let Some(disk) = SmallDisk::of_four_mib(&folder.path().join("disk")) else {
-        eprintln!("SKIPPED: no file system can be mounted here");
+        test_support::skip("mount", "could not mount a tmpfs");
         return;
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);

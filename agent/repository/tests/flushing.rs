@@ -67,7 +67,7 @@ fn a_segment_is_flushed_before_it_has_its_name_and_its_name_before_it_is_said_to
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::create_dir(folder.path().join("repository")).expect("a folder");
     let Some(calls) = calls_of("process_that_archives", folder.path()) else {
-        eprintln!("SKIPPED: strace does not run here");
+        test_support::skip("strace", "could not run strace");
         return;
     };
     assert!(folder.path().join("answered").exists(), "{calls:#?}");

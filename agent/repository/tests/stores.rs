@@ -40,7 +40,7 @@ impl Emulator {
     /// Starts the program that `variable` names, if it does; `arguments` for a port and a folder.
     fn start(variable: &str, arguments: impl Fn(u16, &str) -> Vec<String>) -> Option<Emulator> {
         let Ok(program) = std::env::var(variable) else {
-            eprintln!("SKIPPED: {variable} names no program");
+            test_support::skip(variable, "the variable is not set");
             return None;
         };
         let folder = tempfile::tempdir().expect("a folder");

@@ -52,7 +52,7 @@ impl Nodes {
     /// Starts them; `None`, and a line that says so, where no PostgreSQL is installed.
     pub async fn start(count: u64) -> Option<Nodes> {
         let Some(bin_dir) = bin_dir() else {
-            eprintln!("skipped: no PostgreSQL server programs were found");
+            test_support::skip("postgresql", "no PostgreSQL binaries were found");
             return None;
         };
         if std::env::var_os("PGCTL_TEST_LOG").is_some() {

@@ -175,7 +175,7 @@ fn somebody_who_flushes_all_rules_does_not_open_the_gate() {
         let mut gate = gate(server);
         gate.close().expect("shut");
         if !gate.is_protected() {
-            eprintln!("skipped somebody_who_flushes: the kernel is older than 6.9");
+            test_support::skip("linux-6.9", "the kernel cannot protect an nftables table");
             return;
         }
         let nft = |arguments: &[&str]| {

@@ -19,7 +19,7 @@ pub fn in_own_network(name: &str, test: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-                eprintln!("skipped {name}: no network namespace of its own ({error}); run as root");
+                test_support::skip("namespaces", format!("{name}: {error}"));
                 return;
             }
             let up = Command::new("ip").args(["link", "set", "lo", "up"]).status();

@@ -92,7 +92,8 @@ fn what_is_not_ours_is_refused_with_the_command_that_helps() {
         open_to_all(data);
         assert!(why().await.contains("chmod 0700"));
         std::fs::set_permissions(data, std::fs::Permissions::from_mode(0o700)).unwrap();
-        if nix::unistd::Uid::effective().is_root() {
+        let is_root = nix::unistd::Uid::effective().is_root();
+        if test_support::require("root", is_root, "only root can change the owner of a file") {
             let owner = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(data).unwrap());
             std::os::unix::fs::chown(data, Some(0), None).unwrap();
             assert!(why().await.contains("chown -R"));

@@ -5,7 +5,7 @@
 //! once (2), `PGCTL_SIM_MUTANT=Name` has them run without one rule:
 //!
 //! ```text
-//! PGCTL_SIM_SEED=4711 cargo test -p agent-core --test simulation one_seed -- --nocapture
+//! PGCTL_SIM_SEED=4711 cargo test -p agent-core --test simulation one_seed -- --ignored --nocapture
 //! ```
 
 mod by_hand;
@@ -108,16 +108,15 @@ fn no_seed_violates_anything() {
     }
     if let Some((seed, _)) = failures.first() {
         panic!(
-            "replay: PGCTL_SIM_SEED={seed} cargo test -p agent-core --test simulation one_seed -- --nocapture"
+            "replay: PGCTL_SIM_SEED={seed} cargo test -p agent-core --test simulation one_seed -- --ignored --nocapture"
         );
     }
 }
 
 #[test]
+#[ignore = "replays the seed in PGCTL_SIM_SEED"]
 fn one_seed_that_was_asked_for() {
-    let Some(seed) = number("PGCTL_SIM_SEED") else {
-        return;
-    };
+    let seed = number("PGCTL_SIM_SEED").expect("PGCTL_SIM_SEED is set");
     let mutant = std::env::var("PGCTL_SIM_MUTANT").ok().map(|name| {
         *Mutant::PLAIN
             .iter()

@@ -92,7 +92,7 @@ impl Drop for SmallDisk {
 async fn a_disk_that_is_full_in_the_middle_of_a_backup_leaves_no_half_and_the_next_one_is_made() {
     let folder = tempfile::tempdir().expect("a folder");
     let Some(disk) = SmallDisk::of_four_mib(&folder.path().join("disk")) else {
-        eprintln!("SKIPPED: no file system can be mounted here");
+        test_support::skip("mount", "could not mount a tmpfs");
         return;
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);
@@ -135,7 +135,7 @@ async fn a_disk_that_is_full_in_the_middle_of_a_backup_leaves_no_half_and_the_ne
 async fn on_a_disk_that_is_full_to_the_last_byte_retention_makes_room() {
     let folder = tempfile::tempdir().expect("a folder");
     let Some(disk) = SmallDisk::of_four_mib(&folder.path().join("disk")) else {
-        eprintln!("SKIPPED: no file system can be mounted here");
+        test_support::skip("mount", "could not mount a tmpfs");
         return;
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);

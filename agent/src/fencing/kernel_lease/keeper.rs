@@ -275,7 +275,7 @@ mod tests {
     fn a_table_that_somebody_removed_is_made_anew_and_armed() {
         let outcome = std::thread::spawn(|| {
             if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-                eprintln!("skipped a_table_that_somebody_removed: {error}; run as root");
+                test_support::skip("namespaces", error);
                 return;
             }
             let listen = ([127, 0, 0, 1], 5432).into();

@@ -337,7 +337,7 @@ fn what_is_no_device_is_refused_before_it_is_opened() {
 fn real_device_is_armed_petted_and_closed() {
     let path = Path::new("/dev/watchdog");
     if std::env::var_os("PGCTL_TEST_WATCHDOG").is_none() {
-        eprintln!("skipped: real_device_is_armed_petted_and_closed needs PGCTL_TEST_WATCHDOG=1 and {path:?}");
+        test_support::skip("watchdog", "set PGCTL_TEST_WATCHDOG=1 to arm /dev/watchdog");
         return;
     }
     let mut device = KernelWatchdog::at(path);
