@@ -1,4 +1,4 @@
-//! The program itself, for some minutes, as a part of `make test`: three nodes in quorum mode, and every fault that this machine
+//! The program itself, for some minutes, as a part of CI: three nodes in quorum mode, and every fault that this machine
 //! can make.
 
 use anyhow::{Context, Result, ensure};
@@ -59,7 +59,9 @@ fn a_short_run_holds() -> Result<()> {
         let acked = summary["acked_of"][workload].as_u64().unwrap_or(0);
         ensure!(acked >= 500, "{workload}: {acked}\n{said}");
     }
-    // What was skipped is for people to see.
+    for (fault, reason) in summary["skipped"].as_object().context("the skipped faults")? {
+        lab::skip(&format!("fault-{fault}"), reason);
+    }
     eprintln!("{said}");
     Ok(())
 }

@@ -1,248 +1,20 @@
 //! Several nodes that belong together.
 
-use std::collections::BTreeMap;
+pub(crate) mod builder;
+
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-use crate::binaries;
 use crate::condition::wait_until;
 use crate::lab::Lab;
 use crate::network::End;
 use crate::node::Node;
-use crate::node_config::{
-    BootstrapSection, ClusterSection, Listen, Member, NodeConfig, NodeSection, PostgresSection,
-};
-
-/// What a cluster is to be; see [`Cluster::builder`].
-#[derive(Clone, Debug)]
-pub struct ClusterBuilder {
-    lab: Lab,
-    name: String,
-    data_nodes: usize,
-    witnesses: usize,
-    bin_dir: Option<PathBuf>,
-    timing: String,
-    sync_mode: String,
-    parameters: BTreeMap<String, String>,
-    archive: toml::Table,
-    rollout: toml::Table,
-    closed: bool,
-}
-
-impl ClusterBuilder {
-    /// How many nodes with a server (`n1`, `n2`, ...; 3 by default).
-    pub fn data_nodes(mut self, count: usize) -> Self {
-        self.data_nodes = count;
-        self
-    }
-
-    /// How many nodes that only vote (`w1`, ...; none by default).
-    pub fn witnesses(mut self, count: usize) -> Self {
-        self.witnesses = count;
-        self
-    }
-
-    /// Which server programs to run (the newest found by default).
-    pub fn postgres(mut self, bin_dir: impl Into<PathBuf>) -> Self {
-        self.bin_dir = Some(bin_dir.into());
-        self
-    }
-
-    /// `lan-fast`, `default` (the default) or `wan`.
-    pub fn timing(mut self, profile: &str) -> Self {
-        self.timing = profile.to_owned();
-        self
-    }
-
-    /// `quorum` (the default), `strict` or `async`.
-    pub fn sync_mode(mut self, mode: &str) -> Self {
-        self.sync_mode = mode.to_owned();
-        self
-    }
-
-    /// A setting for every server.
-    pub fn parameter(mut self, name: &str, value: &str) -> Self {
-        self.parameters.insert(name.to_owned(), value.to_owned());
-        self
-    }
-
-    /// A repository in that directory, which must exist, for WAL and backups of every node.
-    pub fn repository(mut self, path: &Path) -> Self {
-        let mut entry = toml::Table::new();
-        entry.insert("name".to_owned(), "main".into());
-        entry.insert("path".to_owned(), path.display().to_string().into());
-        entry.insert("compression_level".to_owned(), 1.into());
-        self.archive
-            .insert("repositories".to_owned(), toml::Value::Array(vec![entry.into()]));
-        self
-    }
-
-    /// Another one beside it, encrypted with the key in that file.
-    pub fn encrypted_repository(mut self, name: &str, path: &Path, key: &Path) -> Self {
-        let mut entry = toml::Table::new();
-        entry.insert("name".to_owned(), name.into());
-        entry.insert("path".to_owned(), path.display().to_string().into());
-        entry.insert("key_file".to_owned(), key.display().to_string().into());
-        if let Some(toml::Value::Array(all)) = self.archive.get_mut("repositories") {
-            all.push(entry.into());
-        }
-        self
-    }
-
-    /// A repository, or another one, in the bucket `pgctl` of whoever speaks S3 there.
-    pub fn bucket(mut self, name: &str, endpoint: &str) -> Self {
-        let mut s3 = toml::Table::new();
-        for (key, value) in [
-            ("bucket", "pgctl"),
-            ("region", "us-east-1"),
-            ("endpoint", endpoint),
-            ("access_key_id", "id"),
-            ("secret_access_key", "secret"),
-        ] {
-            s3.insert(key.to_owned(), value.into());
-        }
-        let mut entry = toml::Table::new();
-        entry.insert("name".to_owned(), name.into());
-        entry.insert("compression".to_owned(), "lz4".into());
-        entry.insert("s3".to_owned(), s3.into());
-        let repositories = self.archive.entry("repositories");
-        if let toml::Value::Array(all) = repositories.or_insert_with(|| toml::Value::Array(Vec::new())) {
-            all.push(entry.into());
-        }
-        self
-    }
-
-    /// Schema changes are carried out in the name of that role.
-    pub fn rollout_role(mut self, role: &str) -> Self {
-        self.rollout.insert("role".to_owned(), role.into());
-        self
-    }
-
-    /// Agents and `pgctl` have a secret, and talk to nobody else.
-    pub fn closed(mut self) -> Self {
-        self.closed = true;
-        self
-    }
-
-    /// The cluster, with every node still off.
-    ///
-    /// # Errors
-    /// No server programs, no free ports, or the folders cannot be made.
-    pub fn build(self) -> Result<Cluster> {
-        let bin_dir = match &self.bin_dir {
-            Some(bin_dir) => bin_dir.clone(),
-            None => binaries::newest_postgres()?,
-        };
-        let names = (1..=self.data_nodes).map(|i| (format!("n{i}"), false));
-        let names: Vec<_> = names
-            .chain((1..=self.witnesses).map(|i| (format!("w{i}"), true)))
-            .collect();
-        let mut members = Vec::new();
-        let mut hosts = Vec::new();
-        for (name, witness) in names {
-            // Two clusters of one lab may have nodes of one name.
-            let host = self.lab.host(&format!("{}-{name}", self.name))?;
-            let peer = SocketAddr::new(IpAddr::V4(host.ip()), self.lab.port_for(7432)?);
-            members.push(Member { name, peer, witness });
-            hosts.push(host);
-        }
-        let secret = match self.closed {
-            true => Some(new_secret(&self.lab, &self.name)?),
-            false => None,
-        };
-        let mut nodes = Vec::new();
-        for (host, member) in hosts.into_iter().zip(&members) {
-            let ip = IpAddr::V4(host.ip());
-            let dir = host.dir().to_owned();
-            let user = self.lab.servers_run_as();
-            let postgres = if member.witness {
-                None
-            } else {
-                let socket_dir = dir.join("run");
-                user.make_dir(&socket_dir)?;
-                let address = SocketAddr::new(ip, self.lab.port_for(5432)?);
-                Some(PostgresSection {
-                    data_dir: dir.join("data"),
-                    bin_dir: bin_dir.clone(),
-                    listen: address,
-                    advertise: address,
-                    socket_dir,
-                    wal_dir: None,
-                    adopt_running: false,
-                    hba: vec!["host all all all trust".to_owned()],
-                    parameters: self.parameters.clone(),
-                })
-            };
-            let config = NodeConfig {
-                node: NodeSection {
-                    name: member.name.clone(),
-                    state_dir: dir.join("state"),
-                },
-                // Some names derived from the cluster's are global on a machine (control groups): hence the run.
-                cluster: ClusterSection {
-                    name: format!("{}-{}", self.name, self.lab.run()),
-                    members: members.clone(),
-                    follows: String::new(),
-                },
-                peer: Listen { listen: member.peer },
-                http: Listen {
-                    listen: SocketAddr::new(ip, self.lab.port_for(8008)?),
-                },
-                security: secret.as_deref().map(security).unwrap_or_default(),
-                postgres,
-                fencing: fencing(&self.lab),
-                archive: self.archive.clone(),
-                rollout: self.rollout.clone(),
-                hooks: toml::Table::new(),
-                poolers: toml::Table::new(),
-                bootstrap: BootstrapSection {
-                    timing: self.timing.clone(),
-                    sync_mode: self.sync_mode.clone(),
-                },
-            };
-            nodes.push(Node::new(host, config));
-        }
-        Ok(Cluster {
-            lab: self.lab,
-            nodes,
-            secret,
-        })
-    }
-}
-
-/// The file of a new secret, as `pgctl` writes it.
-///
-/// # Errors
-/// `pgctl` is not built, or the file cannot be written.
-pub fn new_secret(lab: &Lab, name: &str) -> Result<PathBuf> {
-    let made = Command::new(binaries::ours("pgctl")?)
-        .args(["secret", "new"])
-        .output();
-    let made = made.context("cannot run pgctl secret new")?;
-    let file = lab.dir().join(format!("{name}.key"));
-    std::fs::write(&file, made.stdout).with_context(|| format!("cannot write {}", file.display()))?;
-    Ok(file)
-}
-
-/// `[security]` of a node with the secret in `file`.
-pub fn security(file: &Path) -> toml::Table {
-    let mut section = toml::Table::new();
-    section.insert("secret_file".to_owned(), file.display().to_string().into());
-    section
-}
-
-/// `[fencing]` of the nodes of `lab`: where they share this machine's network, none may change its packet rules.
-fn fencing(lab: &Lab) -> toml::Table {
-    let mut section = toml::Table::new();
-    if !lab.has_network() {
-        section.insert("kernel_lease".to_owned(), "off".into());
-    }
-    section
-}
+use crate::node_config::NodeSection;
+use crate::{binaries, failovers};
 
 /// A cluster. Dropping it cuts the power of its nodes.
 #[derive(Debug)]
@@ -252,33 +24,26 @@ pub struct Cluster {
     lab: Lab,
     /// What `pgctl` is given.
     pub secret: Option<PathBuf>,
+    expects_failovers: bool,
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if self.expects_failovers || std::thread::panicking() {
+            return;
+        }
+        for node in &self.nodes {
+            if let Some(record) = failovers::first_in(&node.config.node.state_dir) {
+                panic!(
+                    "unexpected failover: {record}\nCall `ClusterBuilder::timing` if the test expects one.\n{}",
+                    node.log_tail(40)
+                );
+            }
+        }
+    }
 }
 
 impl Cluster {
-    /// Describes a cluster of three nodes in `lab`; `name` is of `a-z`, `0-9` and `-`, at most 20 long.
-    pub fn builder(lab: &Lab, name: &str) -> ClusterBuilder {
-        let parameters = [
-            ("shared_buffers", "32MB"),
-            ("max_connections", "50"),
-            ("max_wal_size", "256MB"),
-        ];
-        ClusterBuilder {
-            lab: lab.clone(),
-            name: name.to_owned(),
-            data_nodes: 3,
-            witnesses: 0,
-            bin_dir: None,
-            archive: toml::Table::new(),
-            rollout: toml::Table::new(),
-            closed: false,
-            timing: "default".to_owned(),
-            sync_mode: "quorum".to_owned(),
-            parameters: parameters
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .into(),
-        }
-    }
-
     /// The lab it is in.
     pub fn lab(&self) -> &Lab {
         &self.lab
@@ -398,7 +163,11 @@ impl Cluster {
         match found.len() {
             0 => bail!("no node says that it is primary"),
             1 => Ok(found.remove(0)),
-            _ => bail!("several nodes say that they are primary: {}", found.join(", ")),
+            _ => {
+                let message = format!("several nodes report that they are primary: {}", found.join(", "));
+                crate::forbid_retry(&message);
+                bail!(message)
+            }
         }
     }
 
@@ -481,17 +250,26 @@ impl Cluster {
         path.display().to_string()
     }
 
+    /// A `pgctl` command with this cluster's endpoints and secret.
+    ///
+    /// # Errors
+    /// `pgctl` is not built.
+    pub fn pgctl_command(&self) -> Result<Command> {
+        let mut command = Command::new(binaries::ours("pgctl")?);
+        command
+            .env("PGCTL_ENDPOINT", self.endpoints())
+            .envs(self.secret.iter().map(|file| ("PGCTL_SECRET_FILE", file)))
+            .stdin(Stdio::null());
+        Ok(command)
+    }
+
     /// Runs `pgctl` against this cluster to its end.
     ///
     /// # Errors
     /// It is not built, or cannot be run. How it ended is in the output.
     pub async fn pgctl(&self, args: &[&str]) -> Result<Output> {
-        let mut command = Command::new(binaries::ours("pgctl")?);
-        command
-            .args(args)
-            .env("PGCTL_ENDPOINT", self.endpoints())
-            .envs(self.secret.iter().map(|file| ("PGCTL_SECRET_FILE", file)))
-            .stdin(Stdio::null());
+        let mut command = self.pgctl_command()?;
+        command.args(args);
         // Whoever gives up waiting must not leave it at work.
         let mut command = tokio::process::Command::from(command);
         let done = command.kill_on_drop(true).output().await;

@@ -50,6 +50,7 @@ pub mod children;
 mod clock;
 mod cluster;
 mod condition;
+mod failovers;
 mod front;
 mod haproxy;
 mod host;
@@ -57,6 +58,7 @@ pub mod http;
 mod interrupt;
 mod lab;
 mod leaks;
+pub mod libpq;
 mod network;
 mod node;
 pub mod node_config;
@@ -71,7 +73,8 @@ mod workload;
 use std::time::Duration;
 
 pub use clock::Mono;
-pub use cluster::{Cluster, ClusterBuilder, new_secret, security};
+pub use cluster::Cluster;
+pub use cluster::builder::{ClusterBuilder, new_secret, security};
 pub use condition::wait_until;
 pub use front::Front;
 pub use haproxy::{Backend, Haproxy};
@@ -84,6 +87,7 @@ pub use os_user::OsUser;
 pub use pgbouncer::Pgbouncer;
 pub use ports::free_port;
 pub use program::Program;
+pub use test_support::{forbid_retry, reject_forbidden_retry, require, skip};
 pub use workload::{Ack, Gap, History, Target, Verdict, Writer, WriterOptions, verify};
 
 /// How long anything may take that takes a moment on an idle machine: far longer, for machines that are not idle.

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -140,6 +141,12 @@ impl Node {
             None => fs::write(&config, self.config.to_toml()?),
         }
         .with_context(|| format!("cannot write {}", config.display()))?;
+        // The modes that `make install` and the systemd unit set. The owner is the agent's account.
+        fs::set_permissions(&config, fs::Permissions::from_mode(0o640))?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o750)
+            .create(&self.config.node.state_dir)?;
         self.host.power_on().await?;
         let agent = match &self.programs {
             Some(folder) => folder.join("pgctl-agent"),

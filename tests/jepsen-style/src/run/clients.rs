@@ -71,7 +71,7 @@ pub fn keys(seconds: u64) -> u64 {
 
 /// How clients behave that look for another server when theirs does not answer.
 const RESTLESS: Timing = Timing {
-    connect: Duration::from_secs(1),
+    connect: Duration::from_secs(2),
     statement: Duration::from_secs(2),
     pace: Duration::from_millis(25),
     retry: Duration::from_millis(50),

@@ -13,7 +13,7 @@ pub use options::Options;
 pub use report::print;
 pub use summary::Summary;
 
-use crate::checker::Nanos;
+use crate::checker::{Nanos, Outcome};
 use crate::nemesis::{Clocks, Disks, Fault, Machine, Made, Nemesis, Rest, Step, schedule};
 use crate::rng::Rng;
 use crate::workload::{Kind, Last, Live, Route, prepare, read_last};
@@ -100,6 +100,13 @@ pub async fn run(options: &Options) -> Result<Summary> {
         max_lag_bytes: max_lag_bytes(&nemesis.cluster).await,
     };
     let findings = verdict::judge(options, &kinds, &story);
+    for finding in &findings {
+        // These two checkers judge availability, which a busy machine can affect. All others judge safety.
+        if finding.outcome == Outcome::Violated && !["recovery", "the run itself"].contains(&finding.checker)
+        {
+            lab::forbid_retry(format!("{finding:?}"));
+        }
+    }
     let mut summary = summary::make(options, seed, &story, findings, began.elapsed());
     if !summary.held || options.keep {
         let kept = evidence::keep(options, seed, &nemesis.cluster, &story, &summary).await?;

@@ -54,6 +54,7 @@ async fn main() -> ExitCode {
 async fn measure(args: &Args) -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "fence")
+        .timing("default")
         .parameter("max_connections", &(args.sessions + 50).to_string())
         .build()?;
     cluster.start().await?;

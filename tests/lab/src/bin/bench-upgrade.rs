@@ -73,6 +73,7 @@ async fn measure(args: &Args) -> Result<()> {
 
     let lab = Lab::with_hosts()?;
     let mut cluster = Cluster::builder(&lab, "bench")
+        .timing("default")
         .postgres(&old)
         .data_nodes(2)
         .witnesses(1)

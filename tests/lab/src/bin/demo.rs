@@ -72,7 +72,7 @@ async fn tell(args: &Args) -> Result<()> {
     } else {
         Lab::new()?
     };
-    let mut cluster = Cluster::builder(&lab, "demo").closed().build()?;
+    let mut cluster = Cluster::builder(&lab, "demo").timing("default").build()?;
     say("Three agents start, each with an empty disk.");
     cluster.start().await?;
     // Written again whenever processes change, so that a demo that fails half-way can be stopped too.

@@ -101,6 +101,11 @@ impl History {
     ///
     /// Each promotion begins a timeline with a higher number, so in a healthy history timelines never go back.
     pub fn two_writers(&self) -> Option<(&Ack, &Ack)> {
+        self.find_two_writers()
+            .inspect(|acks| crate::forbid_retry(format!("two writers: {acks:?}")))
+    }
+
+    fn find_two_writers(&self) -> Option<(&Ack, &Ack)> {
         let mut first_of: BTreeMap<u32, &Ack> = BTreeMap::new();
         for ack in &self.acks {
             let first = first_of.entry(ack.timeline).or_insert(ack);

@@ -56,7 +56,15 @@ pub async fn verify(primary: SocketAddr, history: &History) -> Result<Verdict> {
         };
         present.insert((u32::try_from(client).context("a client's number")?, seq), count);
     }
-    Ok(compare(history, &present))
+    let verdict = compare(history, &present);
+    if !verdict.lost.is_empty() || !verdict.duplicates.is_empty() {
+        crate::forbid_retry(format!(
+            "{} rows were lost and {} duplicated",
+            verdict.lost.len(),
+            verdict.duplicates.len()
+        ));
+    }
+    Ok(verdict)
 }
 
 fn compare(history: &History, present: &BTreeMap<RowId, u64>) -> Verdict {

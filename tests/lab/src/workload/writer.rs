@@ -2,30 +2,26 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use futures::StreamExt;
-use futures::stream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tokio_postgres::error::Severity;
-use tokio_postgres::{AsyncMessage, Client, NoTls, SimpleQueryMessage};
 
 use super::TABLE;
 use super::history::{Ack, Gap, History, RowId};
 use crate::clock::Mono;
 use crate::condition::wait_until;
+use crate::libpq::Connection;
 use crate::sql;
 
 /// Whom the clients connect to.
 #[derive(Clone, Debug)]
 pub enum Target {
-    /// The servers of a cluster, as in libpq's list of hosts with `target_session_attrs=read-write`: tried in turn,
-    /// beginning with the one that worked last.
+    /// The servers of a cluster, passed to libpq as a host list with `target_session_attrs=read-write`.
     Hosts(Vec<SocketAddr>),
     /// One address, taken as it is: a proxy, or one server that is watched.
     One(SocketAddr),
@@ -38,7 +34,7 @@ pub struct WriterOptions {
     pub clients: u32,
     /// The pause of each client after an acknowledged row.
     pub pace: Duration,
-    /// How long a connection may take to be ready, for each address.
+    /// libpq's `connect_timeout`, which applies to each address. The default is that of `pgctl dsn`.
     pub connect: Duration,
     /// How long an insert may take before the client gives the connection up and counts the row as unknown.
     pub statement: Duration,
@@ -51,7 +47,7 @@ impl Default for WriterOptions {
         WriterOptions {
             clients: 4,
             pace: Duration::from_millis(5),
-            connect: Duration::from_millis(500),
+            connect: Duration::from_secs(2),
             statement: Duration::from_secs(1),
             first_client: 1,
         }
@@ -122,7 +118,6 @@ impl Writer {
                 options: options.clone(),
                 log: Arc::clone(&log),
                 stopped: stopped.clone(),
-                last_good: i as usize,
             };
             tokio::spawn(client.run())
         });
@@ -225,27 +220,17 @@ struct LoneClient {
     options: WriterOptions,
     log: Arc<Log>,
     stopped: watch::Receiver<bool>,
-    last_good: usize,
 }
 
 /// A connection to a writable server.
 struct Session {
-    client: Client,
-    driver: JoinHandle<()>,
-    /// Set by a warning of the server: then a success may mean less than it says.
-    warned: Arc<AtomicBool>,
+    client: Connection,
     server: SocketAddr,
     timeline: u32,
 }
 
-impl Drop for Session {
-    fn drop(&mut self) {
-        self.driver.abort();
-    }
-}
-
 impl LoneClient {
-    async fn run(mut self) {
+    async fn run(self) {
         let mut seq = 0;
         let mut served = Mono::now();
         while !*self.stopped.borrow() {
@@ -276,12 +261,11 @@ impl LoneClient {
     async fn insert(&self, session: &Session, seq: u64) -> Result<()> {
         let insert = format!("INSERT INTO {TABLE} VALUES ({}, {seq})", self.number);
         let sent = Mono::now();
-        timeout(self.options.statement, session.client.batch_execute(&insert))
+        timeout(self.options.statement, session.client.query(&insert))
             .await
-            .map_err(|_| anyhow!("no acknowledgement in time"))?
-            .map_err(described)?;
+            .map_err(|_| anyhow!("no acknowledgement in time"))??;
         let acked = Mono::now();
-        if session.warned.load(Ordering::Acquire) {
+        if session.client.warned() {
             // A wait for standbys that was cancelled ends in success, with nothing but a warning.
             bail!("acknowledged, but with a warning");
         }
@@ -297,52 +281,12 @@ impl LoneClient {
         Ok(())
     }
 
-    async fn connect(&mut self) -> Result<Session> {
-        let hosts = match &self.target {
-            Target::One(address) => return self.connect_to(*address).await,
-            Target::Hosts(hosts) => hosts.clone(),
-        };
-        let mut last = anyhow!("there are no hosts to connect to");
-        for i in 0..hosts.len() {
-            let index = (self.last_good + i) % hosts.len();
-            match self.connect_to(hosts[index]).await {
-                Ok(session) => {
-                    self.last_good = index;
-                    return Ok(session);
-                }
-                Err(why) => last = why,
-            }
-        }
-        Err(last)
-    }
-
-    async fn connect_to(&self, address: SocketAddr) -> Result<Session> {
-        let connecting = async {
-            let (client, mut connection) = sql::config(address).connect(NoTls).await.map_err(described)?;
-            let warned = Arc::new(AtomicBool::new(false));
-            let warning = Arc::clone(&warned);
-            let driver = tokio::spawn(async move {
-                let mut messages = stream::poll_fn(move |cx| connection.poll_message(cx));
-                while let Some(Ok(message)) = messages.next().await {
-                    if let AsyncMessage::Notice(notice) = message
-                        && notice.parsed_severity() == Some(Severity::Warning)
-                    {
-                        warning.store(true, Ordering::Release);
-                    }
-                }
-            });
-            let session = (client, driver, warned);
-            let server = about(&session.0).await?;
-            Ok::<_, anyhow::Error>((session, server))
-        };
-        let connected = timeout(self.options.connect, connecting).await;
-        let ((client, driver, warned), (server, timeline)) = connected
-            .map_err(|_| anyhow!("{address}: no connection in time"))?
-            .context(address.to_string())?;
+    async fn connect(&self) -> Result<Session> {
+        let client = Connection::open(&self.target, "lab", self.options.connect).await?;
+        let identified = timeout(self.options.connect, about(&client)).await;
+        let (server, timeline) = identified.context("the first query timed out")??;
         Ok(Session {
             client,
-            driver,
-            warned,
             server,
             timeline,
         })
@@ -350,16 +294,11 @@ impl LoneClient {
 }
 
 /// The server's own address and the timeline it writes; an error if it is not writable.
-async fn about(client: &Client) -> Result<(SocketAddr, u32)> {
+async fn about(client: &Connection) -> Result<(SocketAddr, u32)> {
     let question = "SELECT host(inet_server_addr()), inet_server_port(), current_setting('transaction_read_only'), \
                     CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_walfile_name(pg_current_wal_lsn()) END";
-    let messages = client.simple_query(question).await.map_err(described)?;
-    let row = messages.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => Some(row),
-        _ => None,
-    });
-    let row = row.context("no row")?;
-    let field = |i: usize| row.get(i);
+    let row = client.query(question).await?.pop().context("no row")?;
+    let field = |i: usize| row.get(i).and_then(Option::as_deref);
     if field(2) == Some("on") {
         bail!("not writable");
     }
@@ -369,12 +308,4 @@ async fn about(client: &Client) -> Result<(SocketAddr, u32)> {
         .context("no address")?;
     let timeline = field(3).and_then(|file| u32::from_str_radix(file.get(..8)?, 16).ok());
     Ok((address.parse()?, timeline.context("no timeline")?))
-}
-
-/// The server's own words, which tokio-postgres keeps one level down.
-fn described(error: tokio_postgres::Error) -> anyhow::Error {
-    match error.as_db_error() {
-        Some(said) => anyhow!("{}: {}", said.code().code(), said.message()),
-        None => anyhow::Error::new(error),
-    }
 }

@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_agent_adopts_the_running_primary() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "adopt", |cluster| cluster).await?;
+    let mut scene = Scene::start(&lab, "adopt", |cluster| cluster.timing("default")).await?;
     let first = scene.first.clone();
     let before = scene
         .cluster
@@ -94,7 +94,7 @@ async fn a_frozen_agents_server_acknowledges_nothing_once_another_is_primary() -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_agent_is_killed_at_once_and_no_decision_is_lost() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "allkilled", |cluster| cluster).await?;
+    let mut scene = Scene::start(&lab, "allkilled", |cluster| cluster.timing("default")).await?;
     let epoch = epoch(&scene).await?;
     for name in ["n1", "n2", "n3"] {
         scene.cluster.node(name).signal_agent(Signal::SIGKILL)?;

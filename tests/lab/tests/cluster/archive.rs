@@ -2,7 +2,7 @@
 
 use crate::scene::{RECOVERY, Scene, check, with_goods, written};
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, DEADLINE, Host, Lab, Mono, binaries, sql, wait_until};
+use lab::{Cluster, DEADLINE, Host, Lab, Mono, OsUser, binaries, sql, wait_until};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::fs;
@@ -48,6 +48,12 @@ impl Rescue {
         self.host.output(self.lab.servers_run_as(), program, args)
     }
 
+    /// Runs `sudo pgctl`: the server's account cannot read `node.toml`.
+    pub(crate) fn pgctl(&self, args: &[&str]) -> Result<String> {
+        self.host
+            .output(&OsUser::current()?, &binaries::ours("pgctl")?, args)
+    }
+
     /// `pgctl restore`, with these options for the target.
     pub(crate) fn restore(&self, target: &[&str]) -> Result<String> {
         let (config, into) = (self.config.display().to_string(), self.into.display().to_string());
@@ -66,7 +72,7 @@ impl Rescue {
             "--socket-dir",
             &sockets,
         ];
-        self.run(&binaries::ours("pgctl")?, &[&fixed, target].concat())
+        self.pgctl(&[&fixed, target].concat())
     }
 
     /// Begins a restore and kills it after a while; whether it leaves what a server would start from without recovering. What it
@@ -76,7 +82,7 @@ impl Rescue {
         let words = ["restore", "--config", &config, "--into", &into];
         let pgctl = binaries::ours("pgctl")?;
         let log = self.host.dir().join("killed.log");
-        let mut run = self.host.run(self.lab.servers_run_as(), &log, &pgctl, &words)?;
+        let mut run = self.host.run(&OsUser::current()?, &log, &pgctl, &words)?;
         std::thread::sleep(pause);
         let over = run.ended()?.is_some();
         if !over {
@@ -211,10 +217,7 @@ pub async fn archived_up_to_now(cluster: &Cluster, primary: &str) -> Result<()> 
 async fn a_dropped_table_comes_back_from_the_repository_alone() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    let mut cluster = Cluster::builder(&lab, "rescue")
-        .timing("lan-fast")
-        .repository(&repository)
-        .build()?;
+    let mut cluster = Cluster::builder(&lab, "rescue").repository(&repository).build()?;
     let (primary, address) = with_goods(&mut cluster).await?;
     let backup: Value = serde_json::from_str(&cluster.pgctl_ok(&["backup", "create", "-o", "json"]).await?)?;
     ensure!(

@@ -32,10 +32,7 @@ async fn gives_up(cluster: &mut Cluster, words: &[&str]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_port_that_is_taken_is_named_and_taken_up_when_it_is_free() -> Result<()> {
     let lab = Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "ports")
-        .data_nodes(1)
-        .timing("lan-fast")
-        .build()?;
+    let mut cluster = Cluster::builder(&lab, "ports").data_nodes(1).build()?;
     let (peer, http) = (
         cluster.node("n1").peer_address(),
         cluster.node("n1").http_address(),
@@ -77,7 +74,7 @@ async fn a_data_directory_that_is_not_fit_is_left_alone_until_it_is() -> Result<
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "unfit")
         .data_nodes(1)
-        .timing("lan-fast")
+        .timing("default")
         .build()?;
     let data = cluster.node("n1").data_dir()?.to_owned();
     let owner = lab.servers_run_as().clone();
@@ -121,7 +118,7 @@ async fn a_data_directory_that_is_not_fit_is_left_alone_until_it_is() -> Result<
         chown(&data, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
         cluster.wait_for_primary(RECOVERY).await?;
     } else {
-        eprintln!("skipped: a wrong owner; only root can give files away");
+        lab::skip("root", "only root can change the owner of a file");
     }
     Ok(())
 }
@@ -131,7 +128,7 @@ async fn data_of_another_server_version_are_left_alone() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "version")
         .data_nodes(1)
-        .timing("lan-fast")
+        .timing("default")
         .build()?;
     cluster.start().await?;
     cluster.wait_for_primary(RECOVERY).await?;
@@ -154,7 +151,7 @@ async fn data_of_another_server_version_are_left_alone() -> Result<()> {
         gives_up(&mut cluster, &[right.trim(), "bin_dir"]).await?;
         set(&mut cluster, &ours);
     } else {
-        eprintln!("skipped: programs of another version; there is one version only");
+        lab::skip("two-postgresql-versions", "only one version was found");
     }
     cluster.node_mut("n1").start().await?;
     cluster.wait_for_primary(RECOVERY).await?;

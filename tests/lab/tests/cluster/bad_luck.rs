@@ -9,7 +9,7 @@ use std::net::{TcpStream, UdpSocket};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_every_port_changes_nothing() -> Result<()> {
     let lab = Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "garbage").timing("lan-fast").build()?;
+    let mut cluster = Cluster::builder(&lab, "garbage").build()?;
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
     let noise: Vec<u8> = (0..20_000_u32)
@@ -50,7 +50,7 @@ async fn a_data_directory_of_another_database_is_refused_and_never_touched() -> 
     donor.start().await?;
     donor.wait_for_primary(RECOVERY).await?;
     donor.node_mut("n1").power_off()?;
-    let mut cluster = Cluster::builder(&lab, "foreign").timing("lan-fast").build()?;
+    let mut cluster = Cluster::builder(&lab, "foreign").build()?;
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
     let victim = cluster
@@ -85,7 +85,7 @@ async fn a_data_directory_of_another_database_is_refused_and_never_touched() -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_raft_log_is_refused_with_the_way_back() -> Result<()> {
     let lab = Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "damage").timing("lan-fast").build()?;
+    let mut cluster = Cluster::builder(&lab, "damage").build()?;
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
     let victim = cluster

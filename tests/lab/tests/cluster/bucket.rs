@@ -27,7 +27,7 @@ impl Moto {
     /// Starts it with an empty bucket `pgctl`. `None`: PGCTL_TEST_MOTO does not say where the program is.
     async fn start(lab: &Lab) -> Result<Option<Moto>> {
         let Ok(program) = std::env::var("PGCTL_TEST_MOTO") else {
-            eprintln!("SKIPPED: PGCTL_TEST_MOTO names no program; `make test` installs it");
+            lab::skip("PGCTL_TEST_MOTO", "the variable is not set");
             return Ok(None);
         };
         let address = SocketAddr::from((lab.our_address(), lab::free_port()?));
@@ -62,7 +62,7 @@ async fn after_a_failover_everything_comes_back_from_a_bucket() -> Result<()> {
         return Ok(());
     };
     let cluster = Cluster::builder(&lab, "bucket")
-        .timing("lan-fast")
+        .timing("default")
         .bucket("far", &format!("http://{}", moto.address))
         .build()?;
     let mut scene = Scene::of(cluster).await?;

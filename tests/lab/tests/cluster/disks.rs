@@ -16,7 +16,7 @@ async fn small_disk(node: &mut Node, folder: &Path, size: &str) -> Result<bool> 
     let folder = folder.to_str().context("a path of ours")?;
     let mounted = in_host(node, "mount", &["-t", "tmpfs", "-o", &options, "tmpfs", folder]);
     if let Err(why) = &mounted {
-        eprintln!("skipped: no small disk can be made here: {why:#}");
+        lab::skip("mount", format!("{why:#}"));
     }
     Ok(mounted.is_ok())
 }
@@ -28,7 +28,7 @@ pub fn in_host(node: &Node, program: &str, args: &[&str]) -> Result<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_for_which_there_is_no_space_is_told_and_made_when_there_is() -> Result<()> {
     let lab = Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "small").timing("lan-fast").build()?;
+    let mut cluster = Cluster::builder(&lab, "small").build()?;
     let disk = cluster.node("n3").data_dir()?.with_file_name("disk");
     if let Some(postgres) = &mut cluster.node_mut("n3").config.postgres {
         postgres.data_dir = disk.join("data");
@@ -108,7 +108,6 @@ async fn the_slot_of_a_standby_that_is_gone_keeps_no_more_than_its_budget() -> R
     let lab = Lab::new()?;
     let shape = |cluster: lab::ClusterBuilder| {
         cluster
-            .timing("lan-fast")
             .parameter("max_wal_size", "64MB")
             .parameter("min_wal_size", "32MB")
     };
@@ -289,7 +288,7 @@ pub async fn own_file_system(node: &mut Node, folder: &Path, size: &str) -> Resu
         .and_then(|_| in_host(node, "fsfreeze", &["-f", path]))
         .and_then(|_| in_host(node, "fsfreeze", &["-u", path]));
     if let Err(why) = &made {
-        eprintln!("skipped: no file system that freezes can be made here: {why:#}");
+        lab::skip("fsfreeze", format!("{why:#}"));
     }
     Ok(made.is_ok())
 }

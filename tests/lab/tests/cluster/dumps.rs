@@ -11,10 +11,7 @@ use std::fs;
 async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    let mut cluster = Cluster::builder(&lab, "dumps")
-        .timing("lan-fast")
-        .repository(&repository)
-        .build()?;
+    let mut cluster = Cluster::builder(&lab, "dumps").repository(&repository).build()?;
     let (_, address) = in_sync(&mut cluster).await?;
     // A name that a shell, a connection string and an object store would each take for something else.
     for text in [

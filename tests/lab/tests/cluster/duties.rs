@@ -32,7 +32,7 @@ async fn a_backup_whose_node_dies_is_taken_by_another_one_and_once() -> Result<(
     let lab = Lab::new()?;
     let repository = place(&lab)?;
     let mut cluster = Cluster::builder(&lab, "duty")
-        .timing("lan-fast")
+        .timing("default")
         .repository(&repository)
         .build()?;
     let (primary, address) = in_sync(&mut cluster).await?;
@@ -106,10 +106,7 @@ async fn a_backup_whose_node_dies_is_taken_by_another_one_and_once() -> Result<(
 async fn a_drill_restores_what_was_backed_up_and_leaves_nothing_behind() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    let mut cluster = Cluster::builder(&lab, "drill")
-        .timing("lan-fast")
-        .repository(&repository)
-        .build()?;
+    let mut cluster = Cluster::builder(&lab, "drill").repository(&repository).build()?;
     let (primary, address) = with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
     sql::query(
@@ -201,7 +198,6 @@ async fn scheduled_drills_restore_the_newest_and_an_older_backup_and_the_reposit
     fs::write(&key, "0f".repeat(32))?;
     let mut cluster = Cluster::builder(&lab, "turns")
         .data_nodes(2)
-        .timing("lan-fast")
         .repository(&place(&lab)?)
         .encrypted_repository("far", &far, &key)
         .build()?;

@@ -66,7 +66,7 @@ async fn versions(stage: &Stage, database: &str) -> Result<Value> {
 async fn a_version_opens_and_closes_without_a_lost_write_though_the_primary_dies_while_it_is_filled()
 -> Result<()> {
     let lab = Lab::new()?;
-    let mut stage = Stage::set(&lab, "versions", &["straight", "broken"], CHANGE).await?;
+    let mut stage = Stage::set_for_failovers(&lab, "versions", &["straight", "broken"], CHANGE).await?;
     let script = stage.script.display().to_string();
     let expand = |database: &'static str| {
         let words = [

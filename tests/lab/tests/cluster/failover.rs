@@ -28,7 +28,7 @@ async fn the_primarys_node_loses_power_and_comes_back() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_postmaster_is_killed_and_another_node_takes_over() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "kill", |cluster| cluster).await?;
+    let scene = Scene::start(&lab, "kill", |cluster| cluster.timing("default")).await?;
     scene
         .cluster
         .node(&scene.first)
@@ -43,7 +43,7 @@ async fn the_postmaster_is_killed_and_another_node_takes_over() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_is_lost_and_the_synchronous_set_shrinks_and_grows_again() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "shrink", |cluster| cluster).await?;
+    let mut scene = Scene::start(&lab, "shrink", |cluster| cluster.timing("default")).await?;
     let lost = scene.others[0].clone();
     let off = scene.cluster.node_mut(&lost).power_off()?;
     scene.cluster.wait_in_sync(1, RECOVERY).await?;

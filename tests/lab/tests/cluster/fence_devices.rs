@@ -88,7 +88,7 @@ async fn nobody_is_promoted_before_the_device_says_that_the_old_primary_is_off()
     let lab = match Lab::with_hosts() {
         Ok(lab) => lab,
         Err(error) => {
-            eprintln!("skipped: no network namespaces here: {error:#}");
+            lab::skip("namespaces", format!("{error:#}"));
             return Ok(());
         }
     };

@@ -51,7 +51,7 @@ async fn the_server_of_a_dead_agent_is_ended() -> Result<()> {
 async fn guard_is_replaced(name: &str, signal: Signal) -> Result<()> {
     let lab = Lab::new()?;
     // A lease that is long beside what a busy machine needs to start a process.
-    let scene = Scene::start(&lab, name, |cluster| cluster).await?;
+    let scene = Scene::start(&lab, name, |cluster| cluster.timing("default")).await?;
     let first = scene.first.clone();
     let node = scene.cluster.node(&first);
     let guard = node

@@ -31,10 +31,15 @@ pub(crate) const MORE: &str = "2500 3126250";
 
 impl Shop {
     pub(crate) async fn open(lab: &Lab, name: &str, repository: &Path) -> Result<Shop> {
-        let mut cluster = Cluster::builder(lab, name)
-            .timing("lan-fast")
-            .repository(repository)
-            .build()?;
+        Shop::of(Cluster::builder(lab, name).repository(repository).build()?).await
+    }
+
+    async fn open_for_failovers(lab: &Lab, name: &str, repository: &Path) -> Result<Shop> {
+        let builder = Cluster::builder(lab, name).timing("default");
+        Shop::of(builder.repository(repository).build()?).await
+    }
+
+    async fn of(mut cluster: Cluster) -> Result<Shop> {
         let (primary, address) = with_goods(&mut cluster).await?;
         cluster.pgctl_ok(&["backup", "create"]).await?;
         let add =
@@ -148,7 +153,7 @@ impl Shop {
 async fn the_cluster_goes_back_forward_and_back_and_stays_where_it_is_committed() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    let mut shop = Shop::open(&lab, "back", &repository).await?;
+    let mut shop = Shop::open_for_failovers(&lab, "back", &repository).await?;
     let (two, more, node) = (shop.two.clone(), shop.more.clone(), shop.primary.clone());
     let preview = shop
         .restore(&["--in-place", "--preview", "--to-lsn", &two])
@@ -180,9 +185,10 @@ async fn the_cluster_goes_back_forward_and_back_and_stays_where_it_is_committed(
     shop.shows(&node, MORE).await?;
     // Back again, with every agent killed on the way: those of the node and of the Raft leader while it is restored.
     let leader = shop.raft_leader().await?;
-    let mut step = std::process::Command::new(lab::binaries::ours("pgctl")?)
+    let mut step = shop
+        .cluster
+        .pgctl_command()?
         .args(["restore", "--step", "--to-lsn", &two])
-        .env("PGCTL_ENDPOINT", shop.cluster.endpoints())
         .spawn()?;
     wait_until("the step is taken", RECOVERY, || async {
         let shown = shop.restore(&["--status"]).await?;
@@ -302,7 +308,7 @@ async fn the_last_moments_of_a_lost_primary_can_be_restored_on_its_timeline() ->
 async fn go_back_before_a_failover(name: &str, segments: u32) -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    let mut shop = Shop::open(&lab, name, &repository).await?;
+    let mut shop = Shop::open_for_failovers(&lab, name, &repository).await?;
     let (old, at) = (shop.primary.clone(), shop.at.clone());
     let address = shop.cluster.node(&old).pg_address()?;
     for _ in 0..segments {
@@ -352,7 +358,7 @@ async fn go_back_before_a_failover(name: &str, segments: u32) -> Result<()> {
 async fn a_restore_that_is_given_up_leaves_everything_as_it_was() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    let mut shop = Shop::open(&lab, "givenup", &repository).await?;
+    let mut shop = Shop::open_for_failovers(&lab, "givenup", &repository).await?;
     let (two, before) = (shop.two.clone(), shop.primary.clone());
     let node = shop
         .cluster
@@ -397,7 +403,6 @@ async fn a_table_comes_out_of_a_copy_and_a_copy_does_not_archive_into_its_source
         address.ip(),
         address.port()
     );
-    let program = lab::binaries::ours("pgctl")?;
     let scratch = [
         "restore",
         "--config",
@@ -410,22 +415,19 @@ async fn a_table_comes_out_of_a_copy_and_a_copy_does_not_archive_into_its_source
         &shop.two,
     ];
     let out = ["--table", "postgres.public.goods", "--dbname", &target];
-    rescue.run(&program, &[&scratch[..], &out[..]].concat())?;
+    rescue.pgctl(&[&scratch[..], &out[..]].concat())?;
     ensure!(
         sql::value(address, CONTENT).await? == TWO,
         "what the table had then"
     );
-    let again = rescue.run(&program, &[&scratch[..], &out[..]].concat());
+    let again = rescue.pgctl(&[&scratch[..], &out[..]].concat());
     ensure!(again.is_err(), "the table is there, and was loaded over");
     ensure!(
         sql::value(address, CONTENT).await? == TWO,
         "a failed load changes nothing"
     );
     let file = format!("{home}/all.dump");
-    rescue.run(
-        &program,
-        &[&scratch[..], &["--database", "postgres", "--dump", &file]].concat(),
-    )?;
+    rescue.pgctl(&[&scratch[..], &["--database", "postgres", "--dump", &file]].concat())?;
     ensure!(
         std::fs::metadata(&file)?.len() > 1000,
         "the dump has something in it"
@@ -461,7 +463,6 @@ async fn a_table_comes_out_of_a_copy_and_a_copy_does_not_archive_into_its_source
     rescue.run(&rescue.bin_dir.join("pg_ctl"), &stop)?;
     let mut copy = Cluster::builder(&lab, "copy")
         .data_nodes(1)
-        .timing("lan-fast")
         .repository(&repository)
         .build()?;
     let own = &mut copy.node_mut("n1").config;

@@ -32,9 +32,10 @@ async fn every_kind_of_target_is_reached_and_one_that_is_nowhere_is_told() -> Re
             .with_context(|| format!("{target:?}"))?;
     }
     // A restore point that there is not: the server would wait for it for ever.
-    let mut step = std::process::Command::new(lab::binaries::ours("pgctl")?)
+    let mut step = shop
+        .cluster
+        .pgctl_command()?
         .args(["restore", "--step", "--to-name", "never made"])
-        .env("PGCTL_ENDPOINT", shop.cluster.endpoints())
         .spawn()?;
     let told = wait_until("it is told that the target is nowhere", RECOVERY, || async {
         let shown = shop.restore(&["--status"]).await?;

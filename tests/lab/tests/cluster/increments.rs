@@ -46,13 +46,14 @@ fn verified(program: &Path, rescue: &Rescue) -> Result<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<()> {
     let newest = binaries::newest_postgres()?;
-    let makes_increments = binaries::major_version(&newest) >= 17;
+    let makes_increments = lab::require(
+        "postgresql-17",
+        binaries::major_version(&newest) >= 17,
+        "older versions lack incremental backups",
+    );
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    let mut cluster = Cluster::builder(&lab, "chain")
-        .timing("lan-fast")
-        .repository(&repository)
-        .build()?;
+    let mut cluster = Cluster::builder(&lab, "chain").repository(&repository).build()?;
     let (primary, address) = in_sync(&mut cluster).await?;
     let chain = Chain {
         config: cluster.config_of("n1"),
@@ -188,12 +189,12 @@ fn verified_but_for_settings(rescue: &Rescue) -> Result<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scheduled_backups_are_increments_with_a_full_one_every_so_often() -> Result<()> {
     if binaries::major_version(&binaries::newest_postgres()?) < 17 {
+        lab::skip("postgresql-17", "older versions lack incremental backups");
         return Ok(());
     }
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "nth")
         .data_nodes(1)
-        .timing("lan-fast")
         .repository(&place(&lab)?)
         .build()?;
     in_sync(&mut cluster).await?;

@@ -79,7 +79,10 @@ async fn a_reader_of_changes_goes_on_after_a_failover_whatever_the_version() -> 
     for server in binaries::postgres_bin_dirs()? {
         let lab = Lab::new()?;
         let scene = Scene::start(&lab, "slots", |cluster| {
-            cluster.postgres(&server).parameter("wal_level", "logical")
+            cluster
+                .timing("default")
+                .postgres(&server)
+                .parameter("wal_level", "logical")
         })
         .await?;
         let address = |name: &str| scene.cluster.node(name).pg_address();
@@ -160,7 +163,7 @@ fn address_of(scene: &Scene, node: &str) -> Result<std::net::SocketAddr> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_of_wal_from_outside_finds_his_slot_on_the_next_primary() -> Result<()> {
     let lab = Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "outside").timing("lan-fast").build()?;
+    let mut cluster = Cluster::builder(&lab, "outside").build()?;
     cluster.start().await?;
     let first = cluster.wait_all_in_sync(RECOVERY).await?;
     let on = |name: &str| cluster.node(name).pg_address();

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fourth_node_is_added_streams_and_is_removed_again() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "member", |cluster| cluster.timing("lan-fast")).await?;
+    let mut scene = Scene::start(&lab, "member", |cluster| cluster).await?;
     let mut fourth = scene.cluster.spare("n4")?;
     let peer = fourth.peer_address().to_string();
     // An agent that nobody has announced is let in by nobody, and is told what to do.

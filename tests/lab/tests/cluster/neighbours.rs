@@ -162,6 +162,7 @@ fn a_browser_shows_the_cluster(scene: &Scene) -> Result<()> {
         .args([
             "--no-sandbox",
             "--disable-gpu",
+            "--disable-background-networking",
             "--virtual-time-budget=3000",
             "--dump-dom",
         ])
@@ -172,7 +173,7 @@ fn a_browser_shows_the_cluster(scene: &Scene) -> Result<()> {
         .arg(format!("http://{}/ui", node.http_address()));
     let shown = match browser.output() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            eprintln!("there is no {BROWSER}: the status page was not looked at");
+            lab::skip(BROWSER, "the status page was not rendered");
             return Ok(());
         }
         shown => shown?,

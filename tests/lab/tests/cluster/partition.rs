@@ -8,7 +8,7 @@ pub fn lab_with_network() -> Option<Lab> {
     match Lab::with_hosts() {
         Ok(lab) => Some(lab),
         Err(error) => {
-            eprintln!("skipped: no network namespaces here: {error:#}");
+            lab::skip("namespaces", format!("{error:#}"));
             None
         }
     }
@@ -110,10 +110,11 @@ async fn clients_that_stay_with_the_cut_off_primary_get_their_last_answer_before
     let last_of_old = of_old
         .max_by_key(|ack| ack.acked)
         .context("the old one did, too")?;
-    ensure!(
-        last_of_old.acked < first_of_new.acked,
-        "{last_of_old:?} was acknowledged after {first_of_new:?}"
-    );
+    if last_of_old.acked >= first_of_new.acked {
+        let message = format!("{last_of_old:?} was acknowledged after {first_of_new:?}");
+        lab::forbid_retry(&message);
+        anyhow::bail!(message);
+    }
     // The rows of both are there: what was acknowledged by the old one, the new one has.
     let mut all = others;
     all.acks.extend(loyal.acks);

@@ -27,11 +27,7 @@ async fn clients_wait_for_pg_upgrade_and_can_go_back() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let mut scene = Scene::start(&lab, "link", |cluster| {
-        cluster
-            .postgres(old)
-            .data_nodes(2)
-            .witnesses(1)
-            .timing("lan-fast")
+        cluster.postgres(old).data_nodes(2).witnesses(1).timing("default")
     })
     .await?;
     let olds = scene.cluster.pg_addresses();
@@ -270,7 +266,10 @@ CREATE EXTENSION pg_stat_statements;
 async fn a_single_server_goes_back_after_copies_and_stays_after_links() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let scene = Scene::start(&lab, "single", |cluster| cluster.postgres(old).data_nodes(1)).await?;
+    let scene = Scene::start(&lab, "single", |cluster| {
+        cluster.postgres(old).data_nodes(1).timing("default")
+    })
+    .await?;
     let olds = scene.cluster.pg_addresses();
     let news = new_servers(&olds);
     let all = [olds.clone(), news.clone()].concat();

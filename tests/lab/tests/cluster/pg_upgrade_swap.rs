@@ -12,7 +12,7 @@ use lab::{Lab, Mono, verify, wait_until};
 async fn where_moving_files_fails_a_standby_serves_the_old_version() -> Result<()> {
     let (old, new) = &two_versions()?;
     if lab::binaries::major_version(new) < 18 {
-        eprintln!("skipped: pg_upgrade swaps files from version 18 on");
+        lab::skip("postgresql-18", "older versions lack pg_upgrade --swap");
         return Ok(());
     }
     let lab = Lab::with_hosts()?;

@@ -47,7 +47,7 @@ async fn certificates_of_ones_own_authority_do_what_the_secret_does() -> Result<
     let authority = Authority::new()?;
     let ca = lab.dir().join("ca.crt");
     fs::write(&ca, &authority.certificate)?;
-    let mut cluster = Cluster::builder(&lab, "pki").build()?;
+    let mut cluster = Cluster::builder(&lab, "pki").timing("default").build()?;
     for name in ["n1", "n2", "n3"] {
         let (certificate, key) = authority.signs("agent.pgctl.internal")?;
         let mut section = toml::Table::new();

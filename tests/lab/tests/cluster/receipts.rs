@@ -38,7 +38,7 @@ async fn ended(pid: i32) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_is_ended_though_agent_and_data_directory_are_not_where_they_were() -> Result<()> {
     let lab = Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "renamed").build()?;
+    let mut cluster = Cluster::builder(&lab, "renamed").timing("default").build()?;
     let names: Vec<String> = cluster.names();
     for name in &names {
         without_control_groups(cluster.node_mut(name)).await?;
@@ -67,7 +67,7 @@ async fn a_server_is_ended_though_agent_and_data_directory_are_not_where_they_we
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_was_promoted_by_hand_is_ended_and_follows_again() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "byhand", |cluster| cluster).await?;
+    let scene = Scene::start(&lab, "byhand", |cluster| cluster.timing("default")).await?;
     let primary = scene.cluster.node(&scene.first);
     let stays = primary.postmaster_pid();
     for name in &scene.others {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_clean_shutdown_it_follows_without_a_rewind() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "clean", |cluster| cluster.timing("lan-fast")).await?;
+    let scene = Scene::start(&lab, "clean", |cluster| cluster).await?;
     let copied = copies_and_rewinds(&scene)?;
     for _ in 0..2 {
         scene.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
@@ -32,10 +32,7 @@ async fn after_a_clean_shutdown_it_follows_without_a_rewind() -> Result<()> {
 async fn after_several_switchovers_it_follows_a_primary_that_was_copied_meanwhile() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    let mut scene = Scene::start(&lab, "away", |cluster| {
-        cluster.timing("lan-fast").repository(&repository)
-    })
-    .await?;
+    let mut scene = Scene::start(&lab, "away", |cluster| cluster.repository(&repository)).await?;
     let (away, copied) = (scene.others[0].clone(), scene.others[1].clone());
     scene.cluster.node_mut(&away).power_off()?;
     for to in [&copied, &scene.first] {

@@ -2,7 +2,7 @@
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
-use lab::{Lab, Mono, wait_until};
+use lab::{Cluster, ClusterBuilder, Lab, Mono, wait_until};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -63,10 +63,20 @@ pub(super) struct Stage {
 
 impl Stage {
     pub(super) async fn set(lab: &Lab, name: &str, databases: &[&str], script: &str) -> Result<Stage> {
-        let scene = Scene::start(lab, name, |cluster| {
-            cluster.timing("lan-fast").rollout_role(OWNER)
-        })
-        .await?;
+        Stage::of(Cluster::builder(lab, name), databases, script).await
+    }
+
+    pub(super) async fn set_for_failovers(
+        lab: &Lab,
+        name: &str,
+        databases: &[&str],
+        script: &str,
+    ) -> Result<Stage> {
+        Stage::of(Cluster::builder(lab, name).timing("lan-fast"), databases, script).await
+    }
+
+    async fn of(builder: ClusterBuilder, databases: &[&str], script: &str) -> Result<Stage> {
+        let scene = Scene::of(builder.rollout_role(OWNER).build()?).await?;
         let address = scene.cluster.node(&scene.first).pg_address()?;
         let admin = connect(address, "postgres", "postgres").await?;
         admin.batch_execute(&format!("CREATE ROLE {OWNER} LOGIN")).await?;
@@ -164,7 +174,7 @@ impl Stage {
 async fn a_rollout_ends_in_the_same_schema_when_the_primary_dies_in_an_index_build_and_in_a_backfill()
 -> Result<()> {
     let lab = Lab::new()?;
-    let mut stage = Stage::set(&lab, "rollout", &["straight", "broken"], CHANGE).await?;
+    let mut stage = Stage::set_for_failovers(&lab, "rollout", &["straight", "broken"], CHANGE).await?;
     stage.apply("straight", &[]).await?;
     let straight = stage.until("done").await?;
     stage.changed("straight").await?;
@@ -390,7 +400,7 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollout_ends_in_the_same_schema_however_often_the_agent_of_the_primary_is_killed() -> Result<()> {
     let lab = Lab::new()?;
-    let mut stage = Stage::set(&lab, "agents", &["straight", "broken"], CHANGE).await?;
+    let mut stage = Stage::set_for_failovers(&lab, "agents", &["straight", "broken"], CHANGE).await?;
     for database in ["straight", "broken"] {
         // The longer it runs, the more often it is killed, and the longer it runs.
         let server = stage.scene.cluster.node(&stage.scene.first).pg_address()?;

@@ -97,6 +97,7 @@ async fn pg_upgrade_comes_off_as_it_is_written() -> Result<()> {
 async fn old_version(lab: &Lab, name: &str) -> Result<Scene> {
     let (old, _) = &two_versions()?;
     let mut cluster = Cluster::builder(lab, name)
+        .timing("default")
         .postgres(old)
         .data_nodes(2)
         .witnesses(1)

@@ -44,11 +44,7 @@ async fn answers(node: &Node) -> Result<String> {
 
 /// Nodes that are on, without agents.
 async fn to_be_kept_running(lab: &Lab, name: &str) -> Result<Cluster> {
-    let mut cluster = Cluster::builder(lab, name)
-        .data_nodes(2)
-        .witnesses(1)
-        .timing("lan-fast")
-        .build()?;
+    let mut cluster = Cluster::builder(lab, name).data_nodes(2).witnesses(1).build()?;
     for name in ["n1", "n2"] {
         let node = cluster.node_mut(name);
         let postgres = node.config.postgres.as_mut();
@@ -128,7 +124,7 @@ fn patroni_yml(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_of_patronis_is_taken_over_without_a_restart() -> Result<()> {
     let Some(programs) = std::env::var_os("PGCTL_TEST_PATRONI").map(PathBuf::from) else {
-        eprintln!("skipped: PGCTL_TEST_PATRONI does not say where Patroni is (scripts/patroni-venv)");
+        lab::skip("PGCTL_TEST_PATRONI", "the variable is not set");
         return Ok(());
     };
     let lab = Lab::new()?;
@@ -265,7 +261,7 @@ async fn a_primary_and_its_standby_are_taken_over_without_a_restart() -> Result<
     let mut cluster = Cluster::builder(&lab, "running")
         .data_nodes(2)
         .witnesses(1)
-        .timing("lan-fast")
+        .timing("default")
         .build()?;
     for name in ["n1", "n2"] {
         let node = cluster.node_mut(name);

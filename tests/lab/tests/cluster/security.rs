@@ -167,7 +167,7 @@ async fn crowd(cluster: &Cluster) -> Result<Vec<TcpStream>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "closed", |cluster| cluster.closed()).await?;
+    let mut scene = Scene::start(&lab, "closed", |cluster| cluster.timing("default")).await?;
 
     let cluster = &mut scene.cluster;
     let other = new_secret(&lab, "other")?;
@@ -254,7 +254,12 @@ async fn restart_with(scene: &mut Scene, section: &toml::Table) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_cluster_is_closed_under_load_and_opened_again() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "closing", |cluster| cluster).await?;
+    let mut scene = Scene::start(&lab, "closing", |cluster| {
+        cluster
+            .timing("default")
+            .without_secret("the test adds the secret to a running cluster")
+    })
+    .await?;
     tells_of_open_ports(&scene.cluster, true).await?;
 
     let secret = new_secret(&lab, "closing")?;

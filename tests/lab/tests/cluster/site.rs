@@ -39,7 +39,7 @@ fn of_two_nodes_and_a_witness(
     with: impl FnOnce(ClusterBuilder) -> ClusterBuilder,
 ) -> Result<Cluster> {
     let cluster = Cluster::builder(lab, name).data_nodes(2).witnesses(1);
-    let mut cluster = with(cluster.timing("lan-fast")).build()?;
+    let mut cluster = with(cluster.timing("default")).build()?;
     for name in ["n1", "n2"] {
         let postgres = cluster.node_mut(name).config.postgres.as_mut();
         let hba = &mut postgres.context("a data node")?.hba;
@@ -248,7 +248,7 @@ async fn a_second_site_begins_with_a_backup_out_of_the_firsts_repository() -> Re
     let into = node.data_dir()?.display().to_string();
     let restore = ["restore", "--config", &config, "--into", &into];
     node.host()
-        .output(lab.servers_run_as(), &lab::binaries::ours("pgctl")?, &restore)?;
+        .output(&lab::OsUser::current()?, &lab::binaries::ours("pgctl")?, &restore)?;
     west.start().await?;
     all_follow(&west, "1001 501501").await?;
     ensure!(

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standbys_server_and_agent_die_and_come_back_and_the_primary_stays() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "standby", |cluster| cluster.timing("lan-fast")).await?;
+    let mut scene = Scene::start(&lab, "standby", |cluster| cluster).await?;
     let before = epoch(&scene.cluster).await?;
     let standby = scene.others[0].clone();
     let postmaster = |scene: &Scene| scene.cluster.node(&standby).postmaster_pid();

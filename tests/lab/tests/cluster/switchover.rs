@@ -67,7 +67,7 @@ async fn haproxy_takes_what_is_generated(scene: &Scene) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_to_a_node_that_cannot_take_over_is_refused_or_ends_where_it_began() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "refuse", |cluster| cluster).await?;
+    let mut scene = Scene::start(&lab, "refuse", |cluster| cluster.timing("default")).await?;
     let first = scene.first.clone();
     for target in ["n9", first.as_str()] {
         let done = scene

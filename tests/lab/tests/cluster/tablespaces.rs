@@ -29,7 +29,7 @@ pub fn mount(node: &Node, fast: &Path) -> Result<bool> {
     let folder = fast.to_str().context("a path of ours")?;
     let mounted = in_host(node, "mount", &["-t", "tmpfs", "-o", &options, "tmpfs", folder]);
     if let Err(why) = &mounted {
-        eprintln!("skipped: no file system can be mounted here: {why:#}");
+        lab::skip("mount", format!("{why:#}"));
     }
     Ok(mounted.is_ok())
 }
@@ -40,10 +40,7 @@ impl Shop {
         // Its path is short enough for the server's archive: at most 99 bytes.
         let fast = lab.dir().join("fast");
         lab.servers_run_as().make_dir(&fast)?;
-        let mut cluster = Cluster::builder(lab, name)
-            .timing("lan-fast")
-            .repository(&repository)
-            .build()?;
+        let mut cluster = Cluster::builder(lab, name).repository(&repository).build()?;
         for name in ["n1", "n2", "n3"] {
             cluster.node_mut(name).power_on().await?;
             if !mount(cluster.node(name), &fast)? {

@@ -36,7 +36,6 @@ async fn what_one_repository_lost_is_taken_from_the_other() -> Result<()> {
     fs::write(&key, "0f".repeat(32))?;
     let mut cluster = Cluster::builder(&lab, "two")
         .data_nodes(1)
-        .timing("lan-fast")
         .repository(&near)
         .encrypted_repository("far", &far, &key)
         .build()?;

@@ -1,5 +1,4 @@
-//! Agents of commit 0b0d566 and today's in one cluster. `make test-upgrade` builds that commit from the project's history and says
-//! in PGCTL_TEST_RELEASED where its programs are; without them there is nothing to test.
+//! Rolling upgrades from each released commit. `make test-full AREA=released` builds the releases and runs these tests.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
@@ -9,12 +8,16 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn released() -> Option<PathBuf> {
-    let folder = std::env::var_os("PGCTL_TEST_RELEASED").map(PathBuf::from);
-    if folder.is_none() {
-        eprintln!("skipped: run `make test-upgrade`, which builds the released version");
+/// The first release. It has neither cluster secrets nor feature levels.
+const FIRST_RELEASE: &str = "0b0d566";
+
+/// The binaries of a release: the subdirectory `commit` of `PGCTL_TEST_RELEASED`.
+fn released(commit: &str) -> Option<PathBuf> {
+    let dir = std::env::var_os("PGCTL_TEST_RELEASED").map(|dir| Path::new(&dir).join(commit));
+    if dir.is_none() {
+        lab::skip("PGCTL_TEST_RELEASED", "run `make test-full AREA=released`");
     }
-    folder
+    dir
 }
 
 /// Ends the agent of a node, and starts the one of `programs` (today's: `None`) in its place, as a package's upgrade does. The
@@ -86,6 +89,7 @@ fn released_pgctl(released: &Path, cluster: &Cluster, args: &[&str]) -> Result<S
     let done = Command::new(released.join("pgctl"))
         .args(args)
         .env("PGCTL_ENDPOINT", cluster.endpoints())
+        .envs(cluster.secret.iter().map(|file| ("PGCTL_SECRET_FILE", file)))
         .output()
         .context("cannot run the released pgctl")?;
     let said = String::from_utf8_lossy(&done.stderr);
@@ -94,7 +98,11 @@ fn released_pgctl(released: &Path, cluster: &Cluster, args: &[&str]) -> Result<S
 }
 
 async fn old_cluster(lab: &Lab, name: &str, released: &Path) -> Result<Scene> {
-    let mut cluster = Cluster::builder(lab, name).sync_mode("strict").build()?;
+    let mut builder = Cluster::builder(lab, name).timing("default").sync_mode("strict");
+    if released.ends_with(FIRST_RELEASE) {
+        builder = builder.without_secret("the first release does not support one");
+    }
+    let mut cluster = builder.build()?;
     for name in ["n1", "n2", "n3"] {
         cluster.node_mut(name).programs = Some(released.to_owned());
     }
@@ -102,8 +110,18 @@ async fn old_cluster(lab: &Lab, name: &str, released: &Path) -> Result<Scene> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agents_are_upgraded_one_by_one_and_somebody_can_always_take_over() -> Result<()> {
-    let Some(released) = released() else {
+async fn rolling_upgrade_from_0b0d566() -> Result<()> {
+    rolling_upgrade(FIRST_RELEASE, 0).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolling_upgrade_from_869b924() -> Result<()> {
+    rolling_upgrade("869b924", 2).await
+}
+
+/// Upgrades one agent at a time under load, with a failover at each stage.
+async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
+    let Some(released) = released(commit) else {
         return Ok(());
     };
     let lab = Lab::new()?;
@@ -119,8 +137,13 @@ async fn agents_are_upgraded_one_by_one_and_somebody_can_always_take_over() -> R
         replace_agent(&mut scene, &one, programs).await?;
     }
     let level = feature_level(&scene.cluster, &one).await?;
-    ensure!(level["level"] == 0 && level["newest"] != 0, "{level}");
-    ensure!(level["held_back_by"].to_string().contains(&first), "{level}");
+    ensure!(level["level"] == released_level, "{level}");
+    let level_rises = level["newest"] != released_level;
+    ensure!(level_rises || commit != FIRST_RELEASE, "{level}");
+    ensure!(
+        !level_rises || level["held_back_by"].to_string().contains(&first),
+        "{level}"
+    );
 
     lose_the_primary(&mut scene).await?;
     replace_agent(&mut scene, &other, None).await?;
@@ -150,7 +173,9 @@ async fn agents_are_upgraded_one_by_one_and_somebody_can_always_take_over() -> R
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
     lose_the_primary(&mut scene).await?;
 
-    an_old_agent_is_not_let_in(&mut scene, &released).await?;
+    if level_rises {
+        an_old_agent_is_not_let_in(&mut scene, &released).await?;
+    }
     scene.end().await?;
     Ok(())
 }
@@ -188,10 +213,11 @@ async fn an_old_agent_is_not_let_in(scene: &mut Scene, released: &Path) -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "makes fixtures"]
 async fn what_the_released_version_writes() -> Result<()> {
-    let into = std::env::var_os("PGCTL_TEST_FIXTURES").map(PathBuf::from);
-    let (Some(into), Some(released)) = (into, released()) else {
-        return Ok(());
-    };
+    let into = PathBuf::from(std::env::var("PGCTL_TEST_FIXTURES").context("PGCTL_TEST_FIXTURES")?);
+    let commit = into
+        .file_name()
+        .context("the directory is named after the commit")?;
+    let released = released(&commit.to_string_lossy()).context("no released binaries")?;
     let lab = Lab::new()?;
     let mut scene = old_cluster(&lab, "released", &released).await?;
     let run = |scene: &Scene, words: &str| {
@@ -207,6 +233,17 @@ async fn what_the_released_version_writes() -> Result<()> {
     ] {
         run(&scene, words)?;
     }
+    if commit != FIRST_RELEASE {
+        for words in [
+            "access grant ann --role viewer --for 1h",
+            "access revoke ann",
+            "access passwords",
+            "member tag n1 noloadbalance=true",
+        ] {
+            run(&scene, words)?;
+        }
+    }
+    scene.cluster.wait_all_in_sync(RECOVERY).await?;
     lose_the_primary(&mut scene).await?;
     let other = scene.cluster.wait_for_primary(RECOVERY).await?;
     let standby = scene

@@ -63,11 +63,7 @@ async fn the_old_cluster_fails_over_while_the_new_one_is_built_and_while_it_wait
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let mut scene = Scene::start(&lab, "early", |cluster| {
-        cluster
-            .postgres(old)
-            .data_nodes(2)
-            .witnesses(1)
-            .timing("lan-fast")
+        cluster.postgres(old).data_nodes(2).witnesses(1).timing("default")
     })
     .await?;
     let olds = scene.cluster.pg_addresses();

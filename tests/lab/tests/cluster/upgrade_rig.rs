@@ -14,7 +14,7 @@ pub fn before_an_upgrade(cluster: ClusterBuilder, old: &Path) -> ClusterBuilder 
         .postgres(old)
         .data_nodes(2)
         .witnesses(1)
-        .timing("lan-fast")
+        .timing("default")
         .parameter("wal_level", "logical")
 }
 

@@ -24,7 +24,6 @@ async fn a_queue_with_a_limit_leaves_a_hole_that_everybody_knows_of_and_a_backup
     let near = place(&lab)?;
     let mut cluster = Cluster::builder(&lab, "queue")
         .data_nodes(1)
-        .timing("lan-fast")
         .repository(&near)
         .bucket("far", &far.endpoint())
         .build()?;
@@ -108,7 +107,6 @@ async fn a_backup_whose_wal_was_given_up_makes_way_for_the_next_one() -> Result<
     let near = place(&lab)?;
     let mut cluster = Cluster::builder(&lab, "makes-way")
         .data_nodes(1)
-        .timing("lan-fast")
         .repository(&near)
         .bucket("far", &far.endpoint())
         .build()?;
@@ -182,7 +180,6 @@ async fn retention_reading_and_dumps_are_done_by_schedule() -> Result<()> {
     let near = place(&lab)?;
     let mut cluster = Cluster::builder(&lab, "upkeep")
         .data_nodes(1)
-        .timing("lan-fast")
         .repository(&near)
         .bucket("far", &far.endpoint())
         .build()?;
@@ -277,7 +274,6 @@ async fn a_segment_that_lies_damaged_under_its_name_is_put_right_and_told() -> R
     let repository = place(&lab)?;
     let mut cluster = Cluster::builder(&lab, "rot")
         .data_nodes(1)
-        .timing("lan-fast")
         .repository(&repository)
         .build()?;
     let (primary, address) = with_goods(&mut cluster).await?;

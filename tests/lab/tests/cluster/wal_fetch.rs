@@ -34,7 +34,6 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
     let repository = place(&lab)?;
     let far = ScriptedStore::start(lab.our_address()).await?;
     let cluster = Cluster::builder(&lab, "behind")
-        .timing("lan-fast")
         .repository(&repository)
         .bucket("far", &far.endpoint())
         .parameter("max_wal_size", "64MB")
@@ -167,7 +166,6 @@ async fn a_node_that_lost_its_data_is_restored_from_a_backup() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
     let cluster = Cluster::builder(&lab, "lostdata")
-        .timing("lan-fast")
         .repository(&repository)
         .build()?;
     let mut scene = Scene::of(cluster).await?;

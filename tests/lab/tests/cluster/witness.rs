@@ -47,13 +47,7 @@ async fn of_two_data_nodes_without_a_witness_none_takes_over_by_itself() -> Resu
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strict_mode_lets_commits_wait_for_the_last_standby() -> Result<()> {
     let lab = Lab::new()?;
-    let shape = |cluster: lab::ClusterBuilder| {
-        cluster
-            .data_nodes(2)
-            .witnesses(1)
-            .sync_mode("strict")
-            .timing("lan-fast")
-    };
+    let shape = |cluster: lab::ClusterBuilder| cluster.data_nodes(2).witnesses(1).sync_mode("strict");
     let mut scene = Scene::start(&lab, "strict", shape).await?;
     let standby = scene.others[0].clone();
     let off = scene.cluster.node_mut(&standby).power_off()?;

@@ -92,6 +92,7 @@ pub struct Measured {
 pub async fn cluster(postgres: &Path) -> Result<Cluster> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "ddl")
+        .timing("default")
         .postgres(postgres)
         .rollout_role("app")
         .parameter("max_wal_size", "2GB")

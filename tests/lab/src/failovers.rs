@@ -1,0 +1,16 @@
+//! Finds automatic failovers in a node's Raft files. Unlike `pgctl history`, this works when the node is powered off.
+
+use std::fs;
+use std::path::Path;
+
+/// Commands and snapshots are JSON inside binary frames. The field and its value are part of the released format.
+const FAILOVER: &str = r#""cause":"failover""#;
+
+/// An excerpt of the first failover record in the state directory, which includes the reason.
+pub(crate) fn first_in(state_dir: &Path) -> Option<String> {
+    ["raft.snapshot", "raft.log"].into_iter().find_map(|name| {
+        let bytes = fs::read(state_dir.join(name)).ok()?;
+        let text = String::from_utf8_lossy(&bytes);
+        Some(text[text.find(FAILOVER)?..].chars().take(200).collect())
+    })
+}
