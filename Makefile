@@ -3,8 +3,8 @@
 SHELL := /bin/bash -o pipefail
 .DEFAULT_GOAL := help
 
-# Clusters are heavy: two at once leave two cores some room.
-TEST_THREADS ?= 2
+# Warnings are errors only on this compiler, so that the new lints of a later release do not break CI.
+LINT_RUST := 1.95
 # For `make install`.
 PREFIX ?= /usr/local
 UNIT_DIR ?= /etc/systemd/system
@@ -33,28 +33,15 @@ demo: ## Shows a failover and a switchover under load; KEEP=1 leaves the cluster
 .PHONY: lint
 lint: ## Checks format and lints
 	cargo fmt --all --check
-	cargo clippy --workspace --all-targets --locked -- -D warnings
+	cargo clippy --workspace --all-targets --locked $(if $(findstring rustc $(LINT_RUST).,$(shell rustc --version)),-- -D warnings)
 
 .PHONY: test
-test: deps ## Runs every test, on PostgreSQL 15 and 18
-	@# A cold build leaves gigabytes to be written, and a server that shares the disk with them does not start for seconds.
-	@servers=$$(scripts/test-servers) && moto=$$(scripts/moto-venv target/moto) && \
-	  patroni=$$(scripts/patroni-venv target/patroni) && echo "servers: $$servers" && \
-	  export PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_TEST_MOTO=$$moto PGCTL_TEST_PATRONI=$$patroni && \
-	  cargo build --workspace --bins --tests --locked && sync && \
-	  cargo test --workspace --locked --no-fail-fast -- --test-threads=$(TEST_THREADS)
+test: deps ## Runs the quick tier: unit tests, and a real cluster for each guarantee
+	@scripts/run-tests quick
 
-.PHONY: test-stores
-test-stores: ## Tries every kind of store against a server that speaks its protocol (S3: moto, Azure: Azurite; needs npm)
-	@moto=$$(scripts/moto-venv target/moto) && azurite=$$(scripts/azurite target/azurite) && \
-	  PGCTL_TEST_MOTO=$$moto PGCTL_TEST_AZURITE=$$azurite cargo test --locked --package repository --test stores --test misbehaviour
-
-.PHONY: test-upgrade
-test-upgrade: deps ## Upgrades a cluster of the released version, one agent at a time, under load
-	@servers=$$(scripts/test-servers) && released=$$(scripts/released target/released) && \
-	  cargo build --workspace --bins --locked && \
-	  PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_TEST_RELEASED=$$released \
-	    cargo test --locked --package lab --test cluster -- --test-threads=1 --nocapture upgrade::
+.PHONY: test-full
+test-full: deps ## Runs all other tests, or all tests of one AREA (see CONTRIBUTING.md)
+	@scripts/run-tests '$(or $(AREA),full)'
 
 .PHONY: brutal
 brutal: deps ## Kills anything at any moment of push, backup, expiry, restore; ROUNDS=50 FAILOVERS=20 SEED=1
@@ -64,7 +51,7 @@ brutal: deps ## Kills anything at any moment of push, backup, expiry, restore; R
 	    brutal::whoever brutal::after_each
 
 .PHONY: simulate
-simulate: ## Runs the decisions through seeds of trouble, far more than `make test`; SEEDS=100000 FIRST=0
+simulate: ## Runs the decisions through seeds of trouble, far more than `make test-full`; SEEDS=100000 FIRST=0
 	PGCTL_SIM_SEEDS=$(or $(SEEDS),100000) PGCTL_SIM_FIRST=$(or $(FIRST),0) PGCTL_SIM_THREADS=$$(nproc) \
 	  cargo test --profile simulate --package agent-core --locked --test simulation -- --nocapture --exact no_seed_violates_anything
 
