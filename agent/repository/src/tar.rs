@@ -71,7 +71,10 @@ impl Walker {
 
     /// The archive is over.
     pub(crate) fn finish(&self) -> Result<(), String> {
-        if self.current.is_some() || self.left > 0 || !self.header.is_empty() {
+        // pg_basebackup 13 and 14 do not pad the manifest that they append, so the second of the two
+        // terminating zero blocks is incomplete.
+        let is_trailer = self.ended && self.header.iter().all(|byte| *byte == 0);
+        if self.current.is_some() || self.left > 0 || !(self.header.is_empty() || is_trailer) {
             return Err("the archive ends in the middle of a file".to_owned());
         }
         if !self.ended {
@@ -267,6 +270,19 @@ pub(crate) mod tests {
         let mut bad = archive.clone();
         bad[520] ^= 1;
         assert!(walk(&bad, 512).is_err(), "a bad byte in a header");
+    }
+
+    #[test]
+    fn accepts_the_unpadded_manifest_of_postgresql_13_and_14() {
+        for length in [1, 379, 511, 512, 513] {
+            let mut archive = entry("backup_manifest", b'0', &vec![7; length]);
+            archive.truncate(BLOCK + length);
+            archive.extend([0; 2 * BLOCK]);
+            assert_eq!(walk(&archive, 100).expect("complete")[0].1.len(), length);
+            assert!(walk(&archive[..BLOCK + length + 511], 100).is_err(), "truncated");
+            archive.push(1);
+            assert!(walk(&archive, 100).is_err(), "data after the trailer");
+        }
     }
 
     #[test]
