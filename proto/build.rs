@@ -14,6 +14,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let descriptors = protox::compile(files, ["proto"])?;
     tonic_prost_build::configure()
+        // The generated `connect` methods skip TLS. Channels come from `trust::Connector`.
+        .build_transport(false)
         // `pgctl -o json` prints these messages as they are, in an order that never changes.
         .type_attribute(".pgctl.control.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".pgctl.archive.v1", "#[derive(serde::Serialize)]")

@@ -6,7 +6,6 @@
 mod checks;
 mod cli;
 mod commands;
-mod connector;
 mod context;
 mod failure;
 mod new_file;

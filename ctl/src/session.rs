@@ -3,7 +3,6 @@
 //! Every request that changes something carries an id of its own, made once. So a request whose answer did not come can
 //! be sent again, to another agent, without being carried out twice.
 
-use crate::connector::Connector;
 use crate::failure::Failure;
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest, Progress};
@@ -11,7 +10,7 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status, Streaming};
-use trust::Trust;
+use trust::{Connector, Trust};
 
 /// A client of one agent.
 pub type Client = ControlClient<Channel>;
@@ -164,12 +163,13 @@ impl Session {
         }
     }
 
-    async fn connect(&self, endpoint: &str) -> Result<Channel, String> {
+    /// Opens an authenticated channel to one agent.
+    pub async fn connect(&self, endpoint: &str) -> Result<Channel, String> {
         let target =
             Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| error.to_string())?;
         let target = target.connect_timeout(CONNECT);
-        let connected = target.connect_with_connector(Connector(self.trust.clone()));
-        match tokio::time::timeout(CONNECT, connected).await {
+        let connector = Connector::new(self.trust.clone());
+        match tokio::time::timeout(CONNECT, connector.connect(&target)).await {
             Ok(Ok(channel)) => Ok(channel),
             Ok(Err(error)) => Err(cause(&error)),
             Err(_) => Err("no connection in time".to_owned()),

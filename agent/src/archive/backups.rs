@@ -444,16 +444,15 @@ impl Job {
         let holder = sight.holder.ok_or("there is no primary")?;
         let endpoint =
             Endpoint::from_shared(format!("http://{holder}")).map_err(|error| error.to_string())?;
-        let channel = endpoint
+        let endpoint = endpoint
             .connect_timeout(Duration::from_secs(2))
             .timeout(if checkpoint {
                 increments::CHECKPOINT_WITHIN
             } else {
                 Duration::from_secs(5)
-            })
-            .connect_with_connector(self.archive.config.connector.clone())
-            .await
-            .map_err(|error| format!("{holder}: {error}"))?;
+            });
+        let connected = self.archive.config.connector.connect(&endpoint).await;
+        let channel = connected.map_err(|error| format!("{holder}: {error}"))?;
         let asked = ArchiveClient::new(channel)
             .switch_wal(SwitchWalRequest { checkpoint })
             .await;

@@ -105,7 +105,7 @@ impl Peers {
         }
         let endpoint = Endpoint::from_shared(format!("http://{peer}")).map_err(|error| error.to_string())?;
         let endpoint = endpoint.connect_timeout(CONNECT);
-        let channel = endpoint.connect_with_connector_lazy(self.connector.clone());
+        let channel = self.connector.connect_lazy(&endpoint);
         channels.insert(peer.to_owned(), channel.clone());
         Ok(channel)
     }

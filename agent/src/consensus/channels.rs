@@ -117,10 +117,9 @@ impl PeerChannels {
                         detail: error.to_string(),
                     }
                 })?;
-                let channel = endpoint
-                    .connect_timeout(CONNECT_TIMEOUT)
-                    .tcp_nodelay(true)
-                    .connect_with_connector_lazy(self.connector.clone());
+                let channel = self
+                    .connector
+                    .connect_lazy(&endpoint.connect_timeout(CONNECT_TIMEOUT));
                 kept.insert(
                     address.to_owned(),
                     Kept {

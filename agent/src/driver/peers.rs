@@ -46,7 +46,7 @@ impl Peers {
                     .http2_keep_alive_interval(Duration::from_secs(1))
                     .keep_alive_timeout(Duration::from_secs(2))
                     .keep_alive_while_idle(true);
-                let channel = endpoint.connect_with_connector_lazy(self.connector.clone());
+                let channel = self.connector.connect_lazy(&endpoint);
                 channels.insert(node, (peer.clone(), channel.clone()));
                 channel
             }

@@ -174,7 +174,7 @@ pub(super) async fn new_cluster(
 pub(super) async fn connect(room: &Upgrades, agent: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{agent}")).map_err(|error| error.to_string())?;
     let endpoint = endpoint.connect_timeout(CONNECT);
-    let connecting = endpoint.connect_with_connector(room.connector.clone());
+    let connecting = room.connector.connect(&endpoint);
     match tokio::time::timeout(CONNECT, connecting).await {
         Ok(connected) => connected.map_err(|error| format!("{agent}: {error}")),
         Err(_) => Err(format!("{agent} cannot be reached")),

@@ -197,8 +197,10 @@ async fn mangled_messages_and_frames_leave_the_cluster_at_work() {
     assert!(handle.leads());
     propose_note(&handle, "after").await;
     assert!(!notes(&handle).contains(&"forged".to_owned()));
-    let mut client = PeerClient::connect(format!("http://{address}"))
+    let mut client = trust::Connector::new(trust::Trust::default())
+        .connect_to(address)
         .await
+        .map(PeerClient::new)
         .expect("connects");
     let hello = client.hello(peer::HelloRequest::default()).await.expect("hello");
     assert_eq!(hello.into_inner().name, "n1");
@@ -213,8 +215,10 @@ async fn numbers_after_which_nothing_can_be_counted_are_refused_and_change_nothi
     let agent = homes[0].start(&members);
     let handle = agent.handle().await;
     propose_note(&handle, "before").await;
-    let mut client = PeerClient::connect(format!("http://{}", homes[0].address))
+    let mut client = trust::Connector::new(trust::Trust::default())
+        .connect_to(&homes[0].address)
         .await
+        .map(PeerClient::new)
         .expect("connects");
     let route = || {
         Some(peer::Route {

@@ -16,8 +16,10 @@ async fn a_message_of_another_cluster_or_for_another_number_is_refused_and_chang
     let agent = homes[0].start(&members);
     let handle = agent.handle().await;
     propose_note(&handle, "before").await;
-    let mut client = PeerClient::connect(format!("http://{}", homes[0].address))
+    let mut client = trust::Connector::new(trust::Trust::default())
+        .connect_to(&homes[0].address)
         .await
+        .map(PeerClient::new)
         .expect("connects");
     let cluster = handle.cluster_id().to_owned();
     let vote = peer::Vote {
@@ -129,8 +131,10 @@ async fn a_pre_vote_changes_nothing_and_a_vote_needs_the_leaders_word_while_it_l
     let agent = homes[0].start(&members);
     let handle = agent.handle().await;
     propose_note(&handle, "before").await;
-    let mut client = PeerClient::connect(format!("http://{}", homes[0].address))
+    let mut client = trust::Connector::new(trust::Trust::default())
+        .connect_to(&homes[0].address)
         .await
+        .map(PeerClient::new)
         .expect("connects");
     let vote = peer::Vote {
         term: 1_000,

@@ -53,8 +53,10 @@ async fn an_agent_that_its_leader_has_left_behind_ends_and_says_what_to_install(
         let agent = homes[0].start(&members);
         let handle = agent.handle().await;
         propose_note(&handle, "before").await;
-        let mut client = PeerClient::connect(format!("http://{}", homes[0].address))
+        let mut client = trust::Connector::new(trust::Trust::default())
+            .connect_to(&homes[0].address)
             .await
+            .map(PeerClient::new)
             .expect("connects");
 
         // Somebody who does not lead says what he likes.
@@ -110,8 +112,10 @@ async fn an_agent_that_is_too_old_for_the_cluster_is_refused_with_that_reason() 
         .propose(raise, Duration::from_secs(5))
         .await
         .expect("raised");
-    let mut client = PeerClient::connect(format!("http://{}", homes[0].address))
+    let mut client = trust::Connector::new(trust::Trust::default())
+        .connect_to(&homes[0].address)
         .await
+        .map(PeerClient::new)
         .expect("connects");
     let request = peer::JoinRequest {
         cluster_name: "testing".to_owned(),

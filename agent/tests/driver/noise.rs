@@ -48,8 +48,10 @@ pub async fn changes_nothing(nodes: &Nodes) {
     let mut drawn = |strategy: &BoxedStrategy<_>| strategy.new_tree(&mut runner).expect("a case").current();
     let (mut taken, mut refused) = (0_u32, 0_u32);
     for to in nodes.ids() {
-        let mut client = SupervisionClient::connect(format!("http://{}", nodes.address(to)))
+        let mut client = trust::Connector::new(trust::Trust::default())
+            .connect_to(nodes.address(to))
             .await
+            .map(SupervisionClient::new)
             .expect("it listens");
         let case = (
             envelope(&before.cluster_id, to),

@@ -6,6 +6,7 @@
 
 mod authority;
 mod caller;
+mod connector;
 mod credentials;
 mod door;
 mod grant;
@@ -16,6 +17,7 @@ mod stream;
 mod trust;
 
 pub use caller::{Caller, Role};
+pub use connector::{Connector, Dial, SystemResolver};
 pub use credentials::{Credentials, Pki, Who, authorities_of_servers, first_secret};
 pub use door::{Door, Visit};
 pub use grant::grant;

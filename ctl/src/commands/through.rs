@@ -4,10 +4,7 @@ use crate::cli::Globals;
 use crate::failure::Failure;
 use proto::archive::archive_client::ArchiveClient;
 use proto::control::{Cluster, Member};
-use std::time::Duration;
-use tonic::transport::{Channel, Endpoint};
-
-const CONNECT: Duration = Duration::from_secs(3);
+use tonic::transport::Channel;
 
 /// The node whose agent does it.
 #[derive(Debug, clap::Args)]
@@ -29,7 +26,8 @@ impl Through {
     /// # Errors
     /// There is no such node, none is fit, or its agent is not there.
     pub async fn connect(&self, globals: &Globals) -> Result<Chosen, Failure> {
-        let cluster = globals.session()?.cluster().await?;
+        let session = globals.session()?;
+        let cluster = session.cluster().await?;
         let member = match &self.node {
             Some(name) => named(&cluster, name)?,
             None => best(&cluster)?,
@@ -37,11 +35,7 @@ impl Through {
         let unreachable = |error: String| Failure::Unreachable {
             tried: vec![format!("{} ({}): {error}", member.name, member.peer)],
         };
-        let endpoint = Endpoint::from_shared(format!("http://{}", member.peer))
-            .map_err(|error| unreachable(error.to_string()))?
-            .connect_timeout(CONNECT);
-        let channel = endpoint.connect().await;
-        let channel = channel.map_err(|error| unreachable(error.to_string()))?;
+        let channel = session.connect(&member.peer).await.map_err(unreachable)?;
         Ok(Chosen {
             member: member.clone(),
             client: ArchiveClient::new(channel),

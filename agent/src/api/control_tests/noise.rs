@@ -29,8 +29,9 @@ async fn serve(service: ControlService) -> SocketAddr {
 }
 
 async fn client(address: SocketAddr) -> ControlClient<Channel> {
-    let connected = tokio::time::timeout(PATIENCE, ControlClient::connect(format!("http://{address}"))).await;
-    connected.expect("in time").expect("it listens")
+    let connector = crate::links::Connector::default();
+    let connected = tokio::time::timeout(PATIENCE, connector.connect_to(address)).await;
+    ControlClient::new(connected.expect("in time").expect("it listens"))
 }
 
 /// Passes connections on to `server` and keeps what clients send.

@@ -3,11 +3,11 @@
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash, text_or_dash};
+use crate::session::Session;
 use crate::wall_time::{span, utc};
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{ScheduleReply, ScheduleRequest, ScheduledWork, WorkRecord};
 use std::time::Duration;
-use tonic::transport::Endpoint;
 
 const WITHIN: Duration = Duration::from_secs(5);
 /// How many of the ended ones a table shows.
@@ -24,10 +24,11 @@ pub async fn under_way(globals: &Globals) -> Result<Vec<String>, Failure> {
 }
 
 async fn asked(globals: &Globals) -> Result<ScheduleReply, Failure> {
-    let cluster = globals.session()?.cluster().await?;
+    let session = globals.session()?;
+    let cluster = session.cluster().await?;
     let mut silent = Vec::new();
     for member in &cluster.members {
-        match ask(&member.peer).await {
+        match ask(&session, &member.peer).await {
             Ok(reply) => return Ok(reply),
             Err(error) => silent.push(format!("{} ({}): {error}", member.name, member.peer)),
         }
@@ -35,10 +36,9 @@ async fn asked(globals: &Globals) -> Result<ScheduleReply, Failure> {
     Err(Failure::Unreachable { tried: silent })
 }
 
-async fn ask(peer: &str) -> Result<ScheduleReply, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{peer}")).map_err(|error| error.to_string())?;
+async fn ask(session: &Session, peer: &str) -> Result<ScheduleReply, String> {
     let asked = async {
-        let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+        let channel = session.connect(peer).await?;
         let reply = ArchiveClient::new(channel).schedule(ScheduleRequest {}).await;
         reply.map_err(|status| status.message().to_owned())
     };

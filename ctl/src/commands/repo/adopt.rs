@@ -89,13 +89,15 @@ fn question(config: &RepositoryConfig) -> String {
 
 /// Under which ids the agents know it.
 async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
-    let members = match globals.session() {
-        Ok(session) => session.cluster().await.map(|cluster| cluster.members),
-        Err(error) => Err(error),
+    let session = globals.session().ok();
+    let members = match &session {
+        Some(session) => session.cluster().await.ok().map(|cluster| cluster.members),
+        None => None,
     };
     let (mut known, mut silent) = (BTreeSet::new(), Vec::new());
     for member in members.iter().flatten().filter(|member| member.kind == "data") {
-        match ask(&member.peer).await {
+        let Some(session) = &session else { break };
+        match ask(session, &member.peer).await {
             Ok(status) => {
                 let of_it = status
                     .repositories
@@ -106,7 +108,7 @@ async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
             Err(_) => silent.push(member.name.clone()),
         }
     }
-    if members.is_err() || !silent.is_empty() {
+    if members.is_none() || !silent.is_empty() {
         let who = match silent.as_slice() {
             [] => "no agent".to_owned(),
             silent => format!("not every agent ({} did not)", silent.join(", ")),

@@ -12,9 +12,7 @@ use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterT
 use proto::control::{Cluster, Member};
 use repository::Target;
 use std::time::{Duration, Instant};
-use tonic::transport::Endpoint;
 
-const CONNECT: Duration = Duration::from_secs(3);
 /// An order is committed, or refused, within this time.
 const ANSWER: Duration = Duration::from_secs(30);
 /// To find a transaction or a restore point all archived WAL may have to be read.
@@ -29,26 +27,26 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let session = globals.session()?;
     let cluster = session.cluster().await?;
     if args.status {
-        return show(globals.output, &newest(&cluster).await?);
+        return show(globals.output, &newest(&session, &cluster).await?);
     }
     if args.in_place {
-        return begin(globals, args, &cluster).await;
+        return begin(globals, args, &session, &cluster).await;
     }
-    let now = newest(&cluster).await?;
+    let now = newest(&session, &cluster).await?;
     if args.step {
         let to = RestoreClusterRequest {
             target: Some(wire(args)?),
             ..order("step")
         };
-        ask(&cluster, to).await?;
-        return follow(globals, &cluster).await;
+        ask(&session, &cluster, to).await?;
+        return follow(globals, &session, &cluster).await;
     }
     if args.abort {
         confirm(
             "Give the restore up, and put everything back as it was?",
             args.yes,
         )?;
-        let reply = ask(&cluster, order("abort")).await?;
+        let reply = ask(&session, &cluster, order("abort")).await?;
         eprintln!("{}", reply.last);
         return serve(globals, &session).await;
     }
@@ -76,13 +74,13 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         round: now.round,
         ..order("commit")
     };
-    ask(&cluster, commit).await?;
+    ask(&session, &cluster, commit).await?;
     serve(globals, &session).await?;
     eprintln!("a full backup of the restored cluster is ordered: see `pgctl backup schedule show`");
     Ok(())
 }
 
-async fn begin(globals: &Globals, args: &Args, cluster: &Cluster) -> Result<(), Failure> {
+async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Cluster) -> Result<(), Failure> {
     let member = match &args.node {
         Some(name) => through::named(cluster, name)?,
         None => primary(cluster)?,
@@ -91,7 +89,7 @@ async fn begin(globals: &Globals, args: &Args, cluster: &Cluster) -> Result<(), 
         target: Some(wire(args)?),
         ..order("preview")
     };
-    let planned = ask_one(member, preview.clone()).await?;
+    let planned = ask_one(session, member, preview.clone()).await?;
     if args.preview && globals.output == Format::Json {
         return output::json(&planned);
     }
@@ -116,8 +114,8 @@ async fn begin(globals: &Globals, args: &Args, cluster: &Cluster) -> Result<(), 
         act: "begin".to_owned(),
         ..preview
     };
-    ask_one(member, begin).await?;
-    follow(globals, cluster).await
+    ask_one(session, member, begin).await?;
+    follow(globals, session, cluster).await
 }
 
 fn primary(cluster: &Cluster) -> Result<&Member, Failure> {
@@ -168,10 +166,11 @@ fn wire(args: &Args) -> Result<RestoreClusterTarget, Failure> {
 }
 
 /// How it stands, by the agent that knows most: one that has just started is behind.
-async fn newest(cluster: &Cluster) -> Result<RestoreClusterReply, Failure> {
+async fn newest(session: &Session, cluster: &Cluster) -> Result<RestoreClusterReply, Failure> {
     let mut asking = tokio::task::JoinSet::new();
     for member in cluster.members.clone() {
-        asking.spawn(async move { ask_one(&member, order("status")).await });
+        let session = session.clone();
+        asking.spawn(async move { ask_one(&session, &member, order("status")).await });
     }
     let mut newest: Option<RestoreClusterReply> = None;
     let mut tried = Vec::new();
@@ -193,10 +192,14 @@ async fn newest(cluster: &Cluster) -> Result<RestoreClusterReply, Failure> {
 }
 
 /// Asks whichever agent answers.
-async fn ask(cluster: &Cluster, request: RestoreClusterRequest) -> Result<RestoreClusterReply, Failure> {
+async fn ask(
+    session: &Session,
+    cluster: &Cluster,
+    request: RestoreClusterRequest,
+) -> Result<RestoreClusterReply, Failure> {
     let mut tried = Vec::new();
     for member in &cluster.members {
-        match ask_one(member, request.clone()).await {
+        match ask_one(session, member, request.clone()).await {
             Err(Failure::Unreachable { tried: more }) => tried.extend(more),
             answer => return answer,
         }
@@ -204,30 +207,30 @@ async fn ask(cluster: &Cluster, request: RestoreClusterRequest) -> Result<Restor
     Err(Failure::Unreachable { tried })
 }
 
-async fn ask_one(member: &Member, request: RestoreClusterRequest) -> Result<RestoreClusterReply, Failure> {
+async fn ask_one(
+    session: &Session,
+    member: &Member,
+    request: RestoreClusterRequest,
+) -> Result<RestoreClusterReply, Failure> {
     let unreachable = |error: String| Failure::Unreachable {
         tried: vec![format!("{} ({}): {error}", member.name, member.peer)],
     };
-    let endpoint = Endpoint::from_shared(format!("http://{}", member.peer))
-        .map_err(|error| unreachable(error.to_string()))?;
-    let channel = endpoint
-        .connect_timeout(CONNECT)
-        .timeout(if request.target.is_some() { LOOK } else { ANSWER })
-        .connect()
+    let mut client = ArchiveClient::new(session.connect(&member.peer).await.map_err(unreachable)?);
+    let timeout = if request.target.is_some() { LOOK } else { ANSWER };
+    let answered = tokio::time::timeout(timeout, client.restore_cluster(request))
         .await
-        .map_err(|error| unreachable(error.to_string()))?;
-    let answered = ArchiveClient::new(channel).restore_cluster(request).await;
+        .map_err(|_| unreachable(format!("no answer within {} s", timeout.as_secs())))?;
     answered.map(tonic::Response::into_inner).map_err(|status| {
         Failure::of_agent(&status).unwrap_or_else(|| unreachable(status.message().to_owned()))
     })
 }
 
 /// Until it can be read, or somebody has ended it.
-async fn follow(globals: &Globals, cluster: &Cluster) -> Result<(), Failure> {
+async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Result<(), Failure> {
     let mut told = String::new();
     let mut heard = Instant::now();
     loop {
-        match newest(cluster).await {
+        match newest(session, cluster).await {
             Ok(now) => {
                 heard = Instant::now();
                 let what = format!("{} {}", now.phase, now.trouble);

@@ -3,20 +3,21 @@
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash, text_or_dash};
+use crate::session::Session;
 use crate::wall_time::{span, utc};
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{ArchiveStatus, StatusRequest};
 use std::time::Duration;
-use tonic::transport::Endpoint;
 
 const WITHIN: Duration = Duration::from_secs(5);
 
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
-    let cluster = globals.session()?.cluster().await?;
+    let session = globals.session()?;
+    let cluster = session.cluster().await?;
     let mut answers = Vec::new();
     let mut silent = Vec::new();
     for member in cluster.members.iter().filter(|member| member.kind == "data") {
-        match ask(&member.peer).await {
+        match ask(&session, &member.peer).await {
             Ok(status) => answers.push(status),
             Err(error) => silent.push(format!("{} ({}): {error}", member.name, member.peer)),
         }
@@ -57,10 +58,9 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
 }
 
 /// What an agent says of its archive.
-pub async fn ask(peer: &str) -> Result<ArchiveStatus, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{peer}")).map_err(|error| error.to_string())?;
+pub async fn ask(session: &Session, peer: &str) -> Result<ArchiveStatus, String> {
     let asked = async {
-        let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+        let channel = session.connect(peer).await?;
         let status = ArchiveClient::new(channel).status(StatusRequest {}).await;
         status.map_err(|status| status.message().to_owned())
     };

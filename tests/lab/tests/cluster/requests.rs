@@ -10,7 +10,10 @@ use std::net::SocketAddr;
 
 /// Sends a switchover to one agent and listens until its outcome.
 async fn switch(agent: SocketAddr, request: &str, to: &str) -> Result<Progress> {
-    let mut client = ControlClient::connect(format!("http://{agent}")).await?;
+    let mut client = trust::Connector::new(trust::Trust::default())
+        .connect_to(agent)
+        .await
+        .map(ControlClient::new)?;
     let request = SwitchoverRequest {
         lose_slots: false,
         request: request.to_owned(),
