@@ -8,6 +8,7 @@ pub mod consensus;
 pub mod driver;
 pub mod durable;
 pub mod endpoints;
+pub mod failpoint;
 pub mod fencing;
 pub mod guard_command;
 pub mod hardening;

@@ -1,7 +1,10 @@
 //! What the rooms need of each other, as traits: the API knows neither the consensus nor the driver.
 
-use agent_core::cluster::{Applied, ClusterState, Command, Member, Rejected, RestoreTarget, ServerSettings};
+use agent_core::cluster::{
+    Applied, ClusterState, Command, Member, OtherSite, Rejected, RestoreTarget, ServerSettings,
+};
 use agent_core::decide::node::BackupSight;
+use agent_core::handover::RemoteServer;
 use agent_core::health::LogWrites;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
@@ -115,6 +118,8 @@ pub trait ServerHere: Send + Sync + 'static {
     /// # Errors
     /// Why nobody can tell.
     fn refuses(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>>;
+    /// Probes the servers of another site from every data node that is running. Empty if no node could do so.
+    fn probe_site(&self, site: OtherSite) -> BoxFuture<'_, Vec<RemoteServer>>;
 }
 
 /// What the driver knows and the API shows.

@@ -73,6 +73,20 @@ impl Session {
         .await
     }
 
+    /// At the end of an operation that the agents carried out: waits briefly until every agent reports its result.
+    pub async fn wait_until_visible(&self) {
+        let (begun, mut target) = (Instant::now(), None);
+        while let Ok(cluster) = self.cluster().await {
+            let target = *target.get_or_insert(cluster.applied_index);
+            if cluster.visible_index.is_none_or(|index| index >= target)
+                || begun.elapsed() > Duration::from_secs(4)
+            {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     /// Asks one agent after the other until one answers.
     pub async fn call<T>(
         &self,

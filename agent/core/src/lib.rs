@@ -23,6 +23,7 @@
 
 pub mod cluster;
 pub mod decide;
+pub mod handover;
 pub mod health;
 pub mod ids;
 pub mod lease;

@@ -41,6 +41,12 @@ pub struct PgObservation {
     /// A copy that no server has recovered yet: its control file is that of its source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unrecovered: bool,
+    /// The data directory was set up as a standby by something other than pgctl.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub external_standby: bool,
+    /// The names of the replication slots in the data directory; `None` if they could not be listed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot_names: Option<Vec<String>>,
     /// Of a server that is to follow another one and does not stream, or is held up: what was found out about that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_streaming: Option<NotStreaming>,
@@ -204,6 +210,25 @@ pub struct NodeReport {
     /// Whether its agent lets those in who do not have the cluster's secret; `None` of one that knows no secrets.
     #[serde(default)]
     pub open_port: Option<bool>,
+    /// How much of the Raft log has taken effect; `None` from agents that do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
+}
+
+/// How much of the Raft log has taken effect, so that a command can wait until its result is visible.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The node has acted on the log up to this index, and this report describes the result.
+    pub effective: u64,
+    /// The lowest `effective` among the current reports that this node has of all nodes.
+    pub visible: u64,
+    /// The version of the cluster settings on which this report's `pending_restart` is based.
+    pub settings_version: Option<u64>,
+}
+
+impl Progress {
+    /// A node that has not reported for this long is not waited for.
+    pub const MAX_AGE: Duration = Duration::from_secs(2);
 }
 
 /// A server that was restarted by an operator's order.

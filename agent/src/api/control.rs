@@ -24,7 +24,6 @@ use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
 use proto::control as wire;
 use proto::control::control_server::Control;
-use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -103,7 +102,7 @@ impl Control for ControlService {
             to,
             epoch: state.epoch,
         };
-        Ok(Response::new(follow(Arc::clone(&self.consensus), watched)))
+        Ok(Response::new(follow(self, watched)))
     }
 
     async fn plan_switchover(
@@ -172,7 +171,7 @@ impl Control for ControlService {
             to,
             epoch: state.epoch,
         };
-        Ok(Response::new(follow(Arc::clone(&self.consensus), watched)))
+        Ok(Response::new(follow(self, watched)))
     }
 
     async fn pause(&self, request: Request<wire::PauseRequest>) -> Result<Response<wire::Change>, Status> {
@@ -251,6 +250,7 @@ impl Control for ControlService {
             by: by.filter(|_| state.level >= UPGRADE_LEVEL).unwrap_or_default(),
         })
         .await?;
+        self.wait_until_visible().await;
         // This node may not have applied it yet.
         changed.version += 1;
         let shown = settings::shown(&changed);
@@ -311,6 +311,7 @@ impl Control for ControlService {
             .add_member(request, member)
             .await
             .map_err(refusal::of_propose)?;
+        self.wait_until_visible().await;
         Ok(Response::new(wire::MemberAdded { id: node.0 }))
     }
 
@@ -332,6 +333,7 @@ impl Control for ControlService {
             .remove_member(request, node)
             .await
             .map_err(refusal::of_propose)?;
+        self.wait_until_visible().await;
         Ok(Response::new(wire::Change { changed: true }))
     }
 
@@ -523,7 +525,13 @@ impl Control for ControlService {
         let wire::ReloadServerRequest { request, name } = request.into_inner();
         request_id(request)?;
         own_server::check(self.consensus.as_ref(), &name, "have its server reload")?;
-        own_server::done("not-reloaded", &name, self.server.reload().await)
+        let reply = own_server::done("not-reloaded", &name, self.server.reload().await)?;
+        self.announce(
+            "server-reloaded",
+            format!("{name}: the server reloaded its configuration"),
+        )
+        .await;
+        Ok(reply)
     }
 
     async fn copy_anew(
@@ -542,9 +550,7 @@ impl Control for ControlService {
     ) -> Result<Response<wire::Change>, Status> {
         let asked = request.into_inner();
         let request = request_id(asked.request.clone())?;
-        let state = self.consensus.state();
-        let command = site::command(&state, &self.overview.view(), request, &asked, now())?;
-        self.change(command).await
+        site::direct(self, request, &asked).await
     }
 
     async fn test_fence(

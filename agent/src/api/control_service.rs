@@ -14,6 +14,7 @@ use tonic::{Response, Status};
 
 /// How long a command may take to be committed and applied.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(10);
+const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Answers `pgctl`, on any node.
 pub struct ControlService {
@@ -59,11 +60,29 @@ impl ControlService {
     pub(super) async fn change(&self, command: Command) -> Result<Response<wire::Change>, Status> {
         let told = Told::command(&command);
         let applied = self.propose(command).await?;
+        self.wait_until_visible().await;
         let mut response = Response::new(wire::Change {
             changed: applied != Applied::Unchanged,
         });
         response.extensions_mut().insert(told);
         Ok(response)
+    }
+
+    pub(super) async fn wait_until_visible(&self) {
+        super::visibility::wait_until_visible(self.consensus.as_ref(), self.overview.as_ref()).await;
+    }
+
+    /// Records an event for a change that was made outside the log, and waits until the reports that follow it are visible.
+    pub(super) async fn announce(&self, kind: &str, text: String) {
+        let event = Command::Note {
+            kind: kind.to_owned(),
+            text,
+            at: crate::wall_time::stamp(),
+        };
+        // The change has been made, with or without a majority.
+        if self.consensus.propose(event, ANNOUNCE_DEADLINE).await.is_ok() {
+            self.wait_until_visible().await;
+        }
     }
 
     /// The end of a pause; 0 where it has none.

@@ -87,6 +87,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
         history: state.history.iter().map(epoch_record).collect(),
         answered_by: name(consensus.node_id()),
         applied_index: consensus.applied_index(),
+        visible_index: super::visibility::visible_index(consensus, overview),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         planned_switchover: state
             .planned_switchover
@@ -207,6 +208,10 @@ impl Facts<'_> {
             held_back: held_back.unwrap_or_default().to_owned(),
             lowered: pg.map(|pg| pg.lowered.clone()).unwrap_or_default(),
             certified: pg.and_then(|pg| pg.certified),
+            settings_applied: report.map_or(Some(false), |report| {
+                let current = report.progress?.settings_version >= Some(self.state.settings.version);
+                Some(current || member.kind == MemberKind::Witness)
+            }),
         }
     }
 }

@@ -63,6 +63,8 @@ pub(super) fn serving(at_ms: u64) -> HealthSnapshot {
         vitals: Default::default(),
         data: None,
         strayed: None,
+        external_standby: false,
+        slot_names: None,
         unrecovered: false,
         not_streaming: None,
         missing_slots: Default::default(),

@@ -20,6 +20,7 @@ mod restarts;
 mod settings;
 mod site;
 mod telling;
+mod visibility;
 mod visits;
 
 #[cfg(test)]

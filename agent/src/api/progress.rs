@@ -1,8 +1,9 @@
 //! How far a switchover or an ordered failover has come, told from the replicated state alone: any agent can tell it,
 //! also after the one that was asked first has died.
 
-use super::{milliseconds, refusal};
-use crate::ports::Consensus;
+use super::control_service::ControlService;
+use super::{milliseconds, refusal, visibility};
+use crate::ports::{Consensus, Overview};
 use agent_core::cluster::{Cause, ClusterState, SwitchoverPhase};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use proto::control as wire;
@@ -61,7 +62,8 @@ fn over(succeeded: bool, message: String) -> Stage {
 }
 
 /// Tells of each new stage until the outcome.
-pub(super) fn follow(consensus: Arc<dyn Consensus>, watched: Watched) -> ProgressStream {
+pub(super) fn follow(service: &ControlService, watched: Watched) -> ProgressStream {
+    let (consensus, overview) = (Arc::clone(&service.consensus), Arc::clone(&service.overview));
     let (tell, told) = mpsc::channel(16);
     tokio::spawn(async move {
         let began = Instant::now();
@@ -71,7 +73,7 @@ pub(super) fn follow(consensus: Arc<dyn Consensus>, watched: Watched) -> Progres
             .switchover_deadline_ms
             .saturating_mul(2);
         let deadline = Duration::from_millis(deadline).saturating_add(PATIENCE);
-        let work = tell_stages(consensus.as_ref(), &watched, began, &tell);
+        let work = tell_stages(consensus.as_ref(), overview.as_ref(), &watched, began, &tell);
         tokio::select! {
             () = tell.closed() => {}
             ended = tokio::time::timeout(deadline, work) => if ended.is_err() {
@@ -87,6 +89,7 @@ pub(super) fn follow(consensus: Arc<dyn Consensus>, watched: Watched) -> Progres
 
 async fn tell_stages(
     consensus: &dyn Consensus,
+    overview: &dyn Overview,
     watched: &Watched,
     began: Instant,
     tell: &mpsc::Sender<Result<wire::Progress, Status>>,
@@ -118,6 +121,12 @@ async fn tell_stages(
         });
         let ended = outcome.is_some();
         let elapsed_ms = milliseconds(began.elapsed());
+        if stage.over == Some(true) {
+            if let (Kind::Switchover, Some(from)) = (watched.kind, watched.from) {
+                visibility::wait_until_rejoined(consensus, overview, from).await;
+            }
+            visibility::wait_until_visible(consensus, overview).await;
+        }
         let progress = wire::Progress {
             phase: stage.phase.to_owned(),
             message: stage.message,

@@ -19,7 +19,7 @@ use agent_core::pg::Lsn;
 use agent_core::reason::Reason;
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
-use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation};
+use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation, Progress};
 use agent_core::vitals::Vitals;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -106,6 +106,7 @@ pub(super) enum Errand {
     LogicalSlots,
     LookForBackup,
     MarkConsistent,
+    ArchiveHistory,
     Fence,
 }
 
@@ -136,6 +137,10 @@ pub(super) struct Desk {
     pub job: Option<String>,
     /// The epoch for whose promotion the operator's programs were told.
     pub promoted: Option<Epoch>,
+    /// The epoch in which the timeline history in the operator's WAL archive was completed.
+    pub history_archived: Option<Epoch>,
+    /// How much of the Raft log has taken effect on the server.
+    pub progress: Progress,
     /// The postmaster that this agent has started last.
     pub started: Option<i32>,
     /// An operator has restarted the server, and it has not been started yet.
@@ -225,6 +230,8 @@ impl Node {
                 came_by: None,
                 job: None,
                 promoted: None,
+                history_archived: None,
+                progress: Progress::default(),
                 started: None,
                 restarting: false,
                 errands: BTreeSet::new(),
@@ -419,6 +426,7 @@ pub(super) fn started_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
         synchronous_slots: conf.synchronous_slots.clone(),
         slot_budget_bytes: conf.slot_budget_bytes,
         refuse_clients: conf.refuse_clients,
+        standby_cluster: conf.standby_cluster,
         apply_delay_ms: conf.apply_delay_ms,
         settings: conf.settings.clone(),
         // A server that restarts by itself may acknowledge commits before its new checkpointer has told the others

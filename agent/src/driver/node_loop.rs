@@ -53,6 +53,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     loop {
         let now = node.clock.now();
         node.heartbeat.send_replace(now);
+        // Read first: the state is at least as new.
+        let index = node.consensus.applied_index();
         let current = state.borrow_and_update().clone();
         lease.borrow_and_update();
         postmaster.borrow_and_update();
@@ -71,7 +73,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         if doing.is_none() && matches!(pg.server, Server::Standby(_)) && to_be_read {
             node.lease.needs_no_lease(current.epoch);
         }
-        let mut sleep = turn(&node, server, &current, pg, doing.as_deref(), &mut work);
+        let mut sleep = turn(&node, server, &current, index, pg, doing.as_deref(), &mut work);
+        super::promoting::archive_history(&node, server, &current);
         if doing.is_none() && node.clock.now() >= slots_at {
             slots_at = node.clock.now().plus(SLOTS);
             look_after_slots(&node, server, &current);
@@ -156,6 +159,7 @@ fn turn(
     node: &Arc<Node>,
     server: &ServerSide,
     state: &ClusterState,
+    index: u64,
     pg: PgObservation,
     doing: Option<&str>,
     work: &mut AtWork,
@@ -177,7 +181,11 @@ fn turn(
         let view = view(node, state, pg, conf);
         match doing {
             Some(doing) => decide_at_work(&view, doing),
-            None => decide(&view),
+            None => {
+                let decision = decide(&view);
+                record_progress(node, &view, &decision.actions, index);
+                decision
+            }
         }
     };
     if decision.rule == SERVER_HANGS {
@@ -235,6 +243,34 @@ fn turn(
         work.begin(node, &decision.rule, decision.actions);
     }
     sleep
+}
+
+/// Records that the log up to `index` has taken effect, unless the server still has to be reconfigured or stopped.
+fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], index: u64) {
+    let pending = |action: &NodeAction| {
+        matches!(
+            action,
+            NodeAction::Configure { .. } | NodeAction::Stop | NodeAction::Fence { .. }
+        )
+    };
+    if actions.iter().any(pending) {
+        return;
+    }
+    let settings = &view.state.settings;
+    let has_settings = match view.pg.server {
+        Server::Primary(_) | Server::Standby(_) => view
+            .conf
+            .as_ref()
+            .is_some_and(|conf| conf.settings == settings.postgres),
+        Server::Starting | Server::Unresponsive { .. } => false,
+        // The next start applies them.
+        Server::NoData | Server::Down | Server::Busy { .. } | Server::Unusable { .. } => true,
+    };
+    let mut desk = node.desk();
+    desk.progress.settings_version = has_settings.then_some(settings.version);
+    if std::mem::replace(&mut desk.progress.effective, index) != index {
+        node.report_now.notify_one();
+    }
 }
 
 fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Option<Conf>) -> NodeView<'a> {

@@ -5,15 +5,18 @@ use super::node::Node;
 use super::peers::{Peers, envelope, within};
 use crate::ports::ServerHere;
 use crate::postgres::Instance;
-use agent_core::cluster::ServerSettings;
+use agent_core::cluster::{OtherSite, ServerSettings};
+use agent_core::handover::RemoteServer;
 use agent_core::ids::NodeId;
-use futures::future::BoxFuture;
-use proto::supervision::{TrySettingsReply, TrySettingsRequest};
+use futures::future::{BoxFuture, join_all};
+use proto::supervision::{ProbeSiteRequest, TrySettingsReply, TrySettingsRequest};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a server's programs may take for their opinion: for access rules they make a small database.
 const TRIAL: Duration = Duration::from_secs(20);
+/// How long a node may take to probe another site.
+const PROBE: Duration = Duration::from_secs(6);
 
 /// The server beside this agent.
 pub struct DriverServer {
@@ -94,6 +97,25 @@ async fn here(instance: &Instance, settings: ServerSettings) -> Result<Vec<Strin
 }
 
 impl ServerHere for DriverServer {
+    fn probe_site(&self, site: OtherSite) -> BoxFuture<'_, Vec<RemoteServer>> {
+        Box::pin(async move {
+            let (state, site) = (&self.node.consensus.state(), &site);
+            let probe_from = |node: NodeId| async move {
+                if node == self.node.id() {
+                    return Some(self.node.server.as_ref()?.instance.probe_site(site).await);
+                }
+                let request = ProbeSiteRequest {
+                    envelope: Some(envelope(state, self.node.id(), node)),
+                    site: serde_json::to_vec(site).ok()?,
+                };
+                let reply = within(PROBE, self.peers.client(state, node)?.probe_site(request)).await;
+                serde_json::from_slice(&reply.ok()?.servers).ok()
+            };
+            let probes: Vec<_> = state.data_members().map(|(node, _)| probe_from(node)).collect();
+            join_all(probes).await.into_iter().flatten().flatten().collect()
+        })
+    }
+
     fn reload(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let server = self.node.server.as_ref().ok_or("a witness has no server")?;

@@ -1,12 +1,12 @@
 //! A standby becomes the primary, and is shown to clients once a row of its epoch is acknowledged.
 
-use super::node::{Node, ServerSide, server_conf};
-use super::perform::{PerformError, server_of, tell};
+use super::node::{Errand, Node, ServerSide, server_conf};
+use super::perform::{PerformError, errand, note, server_of, tell};
 use super::restoring;
 use crate::neighbours::Moment;
 use crate::postgres::PgError;
 use crate::wall_time::stamp as wall;
-use agent_core::cluster::{Cause, Command};
+use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::decide::node::{Conf, Grant};
 use agent_core::ids::Epoch;
 use agent_core::pg::Position;
@@ -27,7 +27,8 @@ pub(super) async fn promote(
 ) -> Result<(), PerformError> {
     let mut hands = server.hands.lock().await;
     let lease = node.lease.status();
-    if !(lease.valid() && lease.epoch == grant.epoch()) {
+    let state = node.consensus.state();
+    if !(lease.valid() && lease.epoch == grant.epoch() && state.epoch == grant.epoch()) {
         return Err(PerformError::LeaseOver(grant.epoch()));
     }
     node.tell(Moment::BeforePromotion).await;
@@ -40,6 +41,10 @@ pub(super) async fn promote(
     hands.conf = None;
     let wanted = server_conf(&conf);
     let promoting = async {
+        if let Some(pledged) = state.granted_at {
+            server.instance.replay_to(pledged, PROMOTION).await?;
+        }
+        drop_deleted_slots(node, server, &state).await;
         server.instance.begin_promotion(grant.timeline()).await?;
         let configuring = async { Ok(server.instance.reconfigure(&wanted).await) };
         tokio::try_join!(promote_while_it_advances(node, server, grant), configuring)
@@ -47,6 +52,7 @@ pub(super) async fn promote(
     match promoting.await {
         Ok((position, configured)) => {
             tracing::info!(epoch = %grant.epoch(), %position, "promoted");
+            crate::failpoint::reach("promotion-completed");
             match configured {
                 Ok(_) => hands.conf = Some(conf),
                 // The next look has it done.
@@ -61,12 +67,51 @@ pub(super) async fn promote(
             Ok(())
         }
         Err(error) => {
+            if matches!(error, PgError::DamagedWal { .. }) {
+                note(node, "wal-damaged", error.to_string());
+            }
             // What state it is in is not known: it must not stay.
             node.lease.stop_renewing(grant.epoch());
             server.fencer.end_server(grant.epoch()).await;
             Err(error.into())
         }
     }
+}
+
+/// Drops this standby's copies of logical slots that the previous primary no longer had when it last reported.
+async fn drop_deleted_slots(node: &Node, server: &ServerSide, state: &ClusterState) {
+    let reports = node.reports.view();
+    let last_report = || {
+        let previous = state.history.iter().nth_back(1)?;
+        let rule = state.sync.iter().find(|rule| rule.epoch == previous.epoch)?;
+        let (at, report) = reports.reports.get(&previous.holder)?;
+        let pg = report.pg.as_ref()?;
+        // Only the data directory that served clients knows which slots they dropped.
+        let served = previous.opened_at.is_some() && rule.data.get(&previous.holder) == Some(&pg.data?);
+        served.then_some((pg.slot_names.as_ref()?, node.clock.now().since(*at)))
+    };
+    if let Some((names, age)) = last_report()
+        && let Err(error) = server.instance.drop_slot_copies_except(names, age).await
+    {
+        tracing::warn!(%error, "could not drop the copies of deleted logical replication slots");
+    }
+}
+
+/// Once per epoch and agent start: completes the timeline history in the operator's WAL archive.
+pub(super) fn archive_history(node: &Arc<Node>, server: &ServerSide, state: &ClusterState) {
+    let (epoch, current) = (state.epoch, state.timeline);
+    if !node.gate_open(epoch) || node.desk().history_archived == Some(epoch) {
+        return;
+    }
+    let first = state.history.iter().find_map(|record| record.position);
+    let first = first.map_or(current, |position| position.timeline);
+    let (instance, owner) = (server.instance.clone(), node.clone());
+    errand(node, Errand::ArchiveHistory, async move {
+        let archived = instance.archive_history_files(first, current).await;
+        archived.map_err(|error| error.to_string())?;
+        owner.desk().history_archived = Some(epoch);
+        Ok(())
+    });
 }
 
 /// Promotes the server, however much WAL it has to replay before, as long as it gets on with that: another node would have to

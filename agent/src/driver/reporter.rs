@@ -5,7 +5,7 @@ use super::peers::{Peers, envelope, within};
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
 use agent_core::view::{
-    FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, Restarted, Server,
+    FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, Progress, Restarted, Server,
 };
 use proto::supervision::{AgedReport, ReportRequest};
 use std::sync::Arc;
@@ -22,6 +22,8 @@ const DEADLINE: Duration = Duration::from_millis(500);
 /// This node's report as of now.
 #[must_use]
 pub fn report(node: &Node) -> NodeReport {
+    // Read first: the observation is at least as new.
+    let progress = progress(node);
     let state = node.consensus.state();
     let lease = node.lease.status();
     let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.as_ref().clone());
@@ -65,7 +67,19 @@ pub fn report(node: &Node) -> NodeReport {
         archive: node.archive.get().map(|archive| archive.borrow().clone()),
         level: FEATURE_LEVEL,
         open_port: Some(node.connector.trust.lets_strangers_in()),
+        progress: Some(progress),
     }
+}
+
+fn progress(node: &Node) -> Progress {
+    let mut own = node.desk().progress;
+    if node.server.is_none() {
+        own.effective = node.consensus.applied_index();
+    }
+    let peers = node.peers(node.clock.now(), Progress::MAX_AGE);
+    let others = peers.iter().filter_map(|report| Some(report.progress?.effective));
+    own.visible = others.fold(own.effective, u64::min);
+    own
 }
 
 fn fencing(node: &Node) -> FencingReport {

@@ -15,8 +15,8 @@ use agent_core::view::{FenceReceipt, NodeReport, Server};
 use proto::supervision::supervision_server::Supervision;
 use proto::supervision::{
     AgedReport, BoundReply, BoundRequest, Envelope, ExplainReply, ExplainRequest, FenceReply, FenceRequest,
-    Pledged, ReleaseReply, ReleaseRequest, ReportReply, ReportRequest, TrySettingsReply, TrySettingsRequest,
-    release_reply,
+    Pledged, ProbeSiteReply, ProbeSiteRequest, ReleaseReply, ReleaseRequest, ReportReply, ReportRequest,
+    TrySettingsReply, TrySettingsRequest, release_reply,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -150,6 +150,21 @@ impl Supervision for SupervisionService {
             return Err(Status::invalid_argument("a node does not turn itself off"));
         }
         Ok(Response::new(use_devices(&self.node, target, request.off).await))
+    }
+
+    async fn probe_site(
+        &self,
+        request: Request<ProbeSiteRequest>,
+    ) -> Result<Response<ProbeSiteReply>, Status> {
+        let request = request.into_inner();
+        self.check(request.envelope.as_ref())?;
+        let server = self.node.server.as_ref();
+        let server = server.ok_or_else(|| Status::failed_precondition("a witness has no server"))?;
+        let site = serde_json::from_slice(&request.site)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let servers = serde_json::to_vec(&server.instance.probe_site(&site).await)
+            .map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(ProbeSiteReply { servers }))
     }
 
     async fn try_settings(

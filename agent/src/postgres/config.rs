@@ -157,6 +157,8 @@ pub struct ServerConf {
     pub restart_after_crash: bool,
     /// Only agents are let in.
     pub refuse_clients: bool,
+    /// The cluster follows another one and promotes no node without an operator's request.
+    pub standby_cluster: bool,
     /// `recovery_min_apply_delay`.
     pub apply_delay_ms: u64,
     /// What the cluster's settings say; the node's file stands over it.
@@ -178,6 +180,7 @@ impl ServerConf {
             slot_budget_bytes: 1 << 30,
             restart_after_crash: false,
             refuse_clients: false,
+            standby_cluster: false,
             apply_delay_ms: 0,
             settings: ServerSettings::default(),
             recovery: None,

@@ -1,6 +1,6 @@
 //! What can go wrong with a server, said so that an operator knows what to do next.
 
-use agent_core::pg::TimelineId;
+use agent_core::pg::{Lsn, TimelineId};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -83,6 +83,12 @@ pub enum PgError {
         found: TimelineId,
         why: String,
     },
+    /// A standby cannot replay WAL that it has received.
+    #[error(
+        "cannot promote the standby: it received WAL up to {expected}, but replay stopped at {replayed}; \
+         check the server log and the disk that holds pg_wal"
+    )]
+    DamagedWal { replayed: Lsn, expected: Lsn },
     /// The commit is in the local WAL, but the synchronous standbys did not acknowledge it.
     #[error(
         "the commit was not acknowledged by the synchronous standbys ({why}); it may not survive a failover, so \

@@ -107,6 +107,7 @@ impl Instance {
         self.place_logical_slots()?;
         self.choose_settings(conf);
         self.write_configuration(conf)?;
+        super::history_files::remove_trailing_placeholders(data_dir)?;
         // A leftover request would promote a server that was only to be started.
         durable_file::remove(&data_dir.join(super::promote::PROMOTE_SIGNAL))?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", self.account(), 0o600)?;

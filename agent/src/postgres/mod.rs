@@ -19,6 +19,9 @@
 //! | `session`, `look`, `observe` | SQL with deadlines; the one query; what it means |
 //! | `pulse` | the small questions by which a hung server is told from a busy one |
 //! | `lifecycle`, `socket_dir`, `reload`, `standby`, `promote` | start, stop, configure, cut off, promote |
+//! | `replay` | proof that a standby has replayed all its WAL before it is promoted |
+//! | `history_files`, `history_archiving` | history files for skipped timeline IDs; getting them into an external archive |
+//! | `site_probe` | role and WAL position of another site's servers |
 //! | `epoch_row`, `roles`, `slots` | what the agents keep in the database |
 //! | `logical_slots` | copies of the primary's, so that their readers go on after a failover |
 //! | `backup_source`, `base_backup_stream`, `merged_archive` | what the archive reads for a base backup; with tablespaces |
@@ -60,6 +63,8 @@ mod extensions;
 mod following;
 mod fork_point;
 mod hba;
+mod history_archiving;
+mod history_files;
 mod identity;
 mod initdb;
 mod instance;
@@ -74,6 +79,7 @@ mod observe;
 mod operators;
 mod outside_slots;
 mod owned_settings;
+mod pending_restart;
 mod pg_upgrade;
 mod pidfd;
 mod proc_table;
@@ -84,6 +90,7 @@ mod promote;
 mod pulse;
 mod refused;
 mod reload;
+mod replay;
 mod restored;
 mod rewind;
 mod roles;
@@ -91,6 +98,7 @@ mod running;
 mod schema_server;
 mod scratch;
 mod session;
+mod site_probe;
 mod slots;
 mod socket_dir;
 mod source;

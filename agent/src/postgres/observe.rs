@@ -8,6 +8,7 @@ use super::instance::Confirmed;
 use super::look::{Look, timeline_of_walfile, upstream_in};
 use super::newer_programs::Installed;
 use super::outside_slots::OutsideSlots;
+use super::pending_restart::PendingRestart;
 use super::session::{Kept, is_full};
 use super::{Instance, PgError, rewind, wal_files};
 use agent_core::ids::DataId;
@@ -25,8 +26,6 @@ const SERVER_DEADLINE: Duration = Duration::from_millis(600);
 const DISK_DEADLINE: Duration = Duration::from_millis(300);
 /// How often to try a fresh connection beside the kept one: a stopped postmaster leaves old sessions working.
 const FRESH_EVERY: Duration = Duration::from_secs(2);
-/// How often to ask for settings that wait for a restart; the question is dearer than all the others.
-const PENDING_EVERY: Duration = Duration::from_secs(5);
 
 /// What is remembered between looks. The process ids say of which server a thing is known.
 #[derive(Default)]
@@ -36,7 +35,7 @@ pub(super) struct Memory {
     /// A session could be opened.
     connected: AtomicI32,
     fresh: Mutex<Option<(i32, Instant)>>,
-    pending: Mutex<Option<(Instant, Vec<String>)>>,
+    pending: PendingRestart,
     pub(super) installed: Installed,
     control: Mutex<Option<ControlData>>,
     mark: Mutex<DataMark>,
@@ -70,6 +69,8 @@ struct DiskLook {
     mark: DataMark,
     /// A copy that no server has recovered yet.
     unrecovered: bool,
+    external_standby: bool,
+    slot_names: Option<Vec<String>>,
 }
 
 impl Memory {
@@ -105,7 +106,7 @@ impl Memory {
 
     /// Settings may have changed: ask for those that wait for a restart at the next look.
     pub(super) fn settings_changed(&self) {
-        *self.pending.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.pending.invalidate();
     }
 }
 
@@ -139,6 +140,8 @@ impl Instance {
             ended,
             mark,
             unrecovered,
+            external_standby,
+            slot_names,
         } = disk;
         let glance = match &server {
             Some(Ok(look)) => Glance::of(look, control.as_ref()),
@@ -200,6 +203,8 @@ impl Instance {
             data: mark.id,
             strayed: mark.strayed,
             unrecovered,
+            external_standby,
+            slot_names,
             not_streaming,
             missing_slots,
             outside_slots: self.outside_slots(),
@@ -285,7 +290,7 @@ impl Instance {
         let begun = Instant::now();
         let kept: Arc<Kept> = self.kept_session(deadline).await?;
         let doing = "look at the server";
-        let with_pending = self.pending_is_due();
+        let with_pending = self.memory().pending.is_due();
         let left = deadline.saturating_sub(begun.elapsed());
         let row = kept
             .session
@@ -305,11 +310,7 @@ impl Instance {
         if with_pending {
             let mut pending = look.pending_restart.clone().unwrap_or_default();
             pending.extend(self.newer_programs(look.version));
-            *self
-                .memory()
-                .pending
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), pending));
+            self.memory().pending.store(begun, pending);
         }
         Ok(look)
     }
@@ -395,6 +396,8 @@ impl Instance {
             .on_disk(move || {
                 let control = instance.control_data().ok().flatten();
                 let data_dir = &instance.config().data_dir;
+                let external_standby = super::running::is_external_standby(data_dir);
+                let slot_names = super::logical_slots::slot_names(data_dir);
                 if running {
                     let mark = data_mark::ensure(data_dir, instance.account()).unwrap_or_else(|error| {
                         tracing::warn!(%error, "the data directory gets no mark of its own, and does not count as in sync");
@@ -402,8 +405,10 @@ impl Instance {
                     });
                     return DiskLook {
                         control,
-                        mark,
-                        ..DiskLook::default()
+mark,
+external_standby,
+slot_names,
+..DiskLook::default()
                     };
                 }
                 let ended = instance.process().last_end().map(|how| {
@@ -416,6 +421,8 @@ impl Instance {
                     ended,
                     mark: data_mark::read(data_dir),
                     unrecovered: data_mark::is_unrecovered(data_dir),
+external_standby,
+slot_names,
                 }
             })
             .await;
@@ -434,6 +441,8 @@ impl Instance {
             None => DiskLook {
                 control: *last,
                 mark: last_mark.clone(),
+                // Not ruled out, so it must not be promoted at bootstrap.
+                external_standby: true,
                 ..DiskLook::default()
             },
         }
@@ -563,29 +572,10 @@ impl Instance {
         Some(Position { timeline: owner, lsn })
     }
 
-    fn pending_is_due(&self) -> bool {
-        let pending = self
-            .memory()
-            .pending
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        pending
-            .as_ref()
-            .is_none_or(|(at, _)| at.elapsed() >= PENDING_EVERY)
-    }
-
     fn pending_restart(&self) -> Vec<String> {
-        if self.process().pid().is_none() {
-            return Vec::new();
+        match self.process().pid() {
+            Some(pid) if self.has_served(pid) => self.memory().pending.names(),
+            _ => Vec::new(),
         }
-        let pending = self
-            .memory()
-            .pending
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        pending
-            .as_ref()
-            .map(|(_, names)| names.clone())
-            .unwrap_or_default()
     }
 }

@@ -56,6 +56,8 @@ impl Owned {
 
 /// Of no effect by itself: a session that sees it works under the access rules that were written with it.
 pub const CLIENTS: &str = "pgctl.clients";
+/// Has no effect on the server. Another site reads it to learn whether this cluster can promote a node automatically.
+pub const STANDBY_CLUSTER: &str = "pgctl.standby_cluster";
 
 const IDENTITY: &str = "the agents find the server by it";
 const ROOM: &str = "members, backups and rewinds need room for their connections";
@@ -110,6 +112,11 @@ pub fn owned(
         CLIENTS,
         text(clients(conf)),
         "it tells which access rules are in force",
+    );
+    own(
+        STANDBY_CLUSTER,
+        on_off(conf.standby_cluster),
+        "another site reads it before it is promoted",
     );
     own(
         "password_encryption",

@@ -2,9 +2,8 @@
 
 use super::reload::current_flush;
 use super::{Instance, PgError, durable_file, look, wal_files};
-use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
+use agent_core::pg::{Lsn, Position, TimelineId};
 use nix::sys::signal::Signal;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// The file that asks the postmaster for a promotion.
@@ -70,6 +69,7 @@ impl Instance {
         let instance = self.clone();
         let preparing = tokio::task::spawn_blocking(move || {
             instance.reserve_timelines(reserved)?;
+            crate::failpoint::reach("promotion-timeline-reserved");
             let path = instance.config().data_dir.join(PROMOTE_SIGNAL);
             durable_file::replace_at_once(&path, "", instance.account(), 0o600)?;
             Ok(())
@@ -101,10 +101,8 @@ impl Instance {
                 "pg_wal already holds a history of that number; reserve a higher one",
             );
         }
-        let between =
-            (own.0 + 1..reserved.0).map(|number| wal_files::history_path(data_dir, TimelineId(number)));
-        let missing: Vec<PathBuf> = between.filter(|path| !path.exists()).collect();
-        durable_file::replace_all(&missing, TimelineHistory::OF_NOBODY, self.account(), 0o600)
+        let skipped = (own.0 + 1..reserved.0).map(TimelineId);
+        self.write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))
     }
 
     async fn in_recovery(&self, deadline: Duration) -> Result<bool, PgError> {

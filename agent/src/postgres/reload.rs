@@ -78,8 +78,8 @@ impl Instance {
     ) -> Result<(), PgError> {
         self.set_confirmed(None);
         postmaster.signal(Signal::SIGHUP)?;
-        self.memory().settings_changed();
         let session = self.wait_in_force(conf).await?;
+        self.memory().settings_changed();
         if changed {
             self.check_access_rules(&session, conf).await?;
         }
@@ -96,14 +96,14 @@ impl Instance {
         Ok(())
     }
 
-    async fn off_thread<T: Send + 'static>(
+    pub(super) async fn off_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Instance) -> Result<T, PgError> + Send + 'static,
     ) -> Result<T, PgError> {
         let instance = self.clone();
         let writing = tokio::task::spawn_blocking(move || work(&instance));
         writing.await.map_err(|error| PgError::Process {
-            action: "write the server's configuration".to_owned(),
+            action: "access the data directory".to_owned(),
             source: std::io::Error::other(error),
         })?
     }
@@ -222,8 +222,11 @@ impl Instance {
                 why: refused.join("; "),
             });
         }
+        self.have_it_read()?;
+        // The postmaster handles the signal, and passes it on, before it accepts another connection.
+        self.session(&[], SQL_WITHIN).await?;
         self.memory().settings_changed();
-        self.have_it_read()
+        Ok(())
     }
 
     pub(super) fn have_it_read(&self) -> Result<(), PgError> {

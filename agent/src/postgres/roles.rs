@@ -80,10 +80,20 @@ impl Instance {
 #[must_use]
 pub fn role_for_upgrades(password: &str) -> String {
     let verifier = sql_literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));
+    // Settings of a role override those of a database, in replication workers too.
+    let overrides = [
+        "default_transaction_read_only = off",
+        "default_transaction_isolation = 'read committed'",
+        "statement_timeout = 0",
+        "idle_in_transaction_session_timeout = 0",
+    ];
+    let overrides = overrides
+        .map(|setting| format!("; ALTER ROLE {UPGRADE_ROLE} SET {setting}"))
+        .concat();
     format!(
         "DO $do$ BEGIN IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = '{UPGRADE_ROLE}') THEN \
          CREATE ROLE {UPGRADE_ROLE}; END IF; END $do$; \
-         ALTER ROLE {UPGRADE_ROLE} WITH LOGIN SUPERUSER REPLICATION PASSWORD {verifier}"
+         ALTER ROLE {UPGRADE_ROLE} WITH LOGIN SUPERUSER REPLICATION PASSWORD {verifier}{overrides}"
     )
 }
 

@@ -1,7 +1,20 @@
 //! A server that somebody else has started goes on running under this agent, if its operator wants that.
 
-use super::conf::INCLUDE_FILE;
+use super::conf::{INCLUDE_FILE, setting_lines};
+use super::lifecycle::STANDBY_SIGNAL;
 use super::{Instance, PgError, ServerConf};
+use std::path::Path;
+
+/// Whether something other than pgctl set this data directory up as a standby: Patroni, or `pg_basebackup -R`.
+pub(super) fn is_external_standby(data_dir: &Path) -> bool {
+    // The agent removes this setting before it starts a server.
+    let has_upstream = || {
+        let lines = setting_lines(&data_dir.join("postgresql.auto.conf"));
+        let last = lines.iter().rfind(|line| line.name == "primary_conninfo");
+        last.is_some_and(|line| !line.value.is_empty())
+    };
+    data_dir.join(STANDBY_SIGNAL).exists() && (!data_dir.join(INCLUDE_FILE).exists() || has_upstream())
+}
 
 impl Instance {
     /// Lets the agent in to the running server, which is told nothing else yet. What the agent has configured before knows it already.

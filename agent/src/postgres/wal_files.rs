@@ -104,6 +104,46 @@ pub fn end_of_checkpoint(data_dir: &Path, control: &ControlData) -> Result<Posit
     Ok(Position { timeline, lsn })
 }
 
+/// Whether the WAL from `start` to `end` is only the beginning of one record, which no server can replay.
+///
+/// A WAL sender splits a record only at a page boundary. The last page must continue the same record, so that a damaged
+/// length field does not hide complete records.
+pub fn is_partial_record(
+    data_dir: &Path,
+    start: Lsn,
+    end: Position,
+    segment_size: u64,
+    page_size: u64,
+) -> bool {
+    /// The offset of `xlp_rem_len` in a page header.
+    const REMAINING_LENGTH: u64 = 16;
+    let first_byte = |at: u64| match (at % segment_size, at % page_size) {
+        (0, _) => Lsn(at + SEGMENT_HEADER),
+        (_, 0) => Lsn(at + PAGE_HEADER),
+        _ => Lsn(at),
+    };
+    let end_by_length = |from: Lsn, length_at: u64| {
+        let name = segment_name(end.timeline, Lsn(length_at), segment_size);
+        let mut length = [0; 4];
+        let file = File::open(folder(data_dir).join(name)).ok()?;
+        file.read_exact_at(&mut length, length_at % segment_size).ok()?;
+        Some(record_end(
+            from,
+            u64::from(u32::from_ne_bytes(length)),
+            segment_size,
+            page_size,
+        ))
+    };
+    if start >= end.lsn || !end.lsn.0.is_multiple_of(page_size) {
+        return false;
+    }
+    let (record, last_page) = (first_byte(start.0), end.lsn.0 - page_size);
+    let ends_at = end_by_length(record, record.0);
+    ends_at > Some(end.lsn)
+        && (record.0 > last_page
+            || ends_at == end_by_length(first_byte(last_page), last_page + REMAINING_LENGTH))
+}
+
 /// The position after a record of `length` bytes that begins at `start`, page headers on the way counted.
 fn record_end(start: Lsn, length: u64, segment_size: u64, page_size: u64) -> Lsn {
     let mut at = start.0;
@@ -145,6 +185,34 @@ mod tests {
             parse_segment_name("0000000300000016000000B3.partial", MIB_16),
             None
         );
+    }
+
+    #[test]
+    fn a_partial_record_is_distinguished_from_a_damaged_length() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(folder(dir.path())).unwrap();
+        let (timeline, start) = (TimelineId(5), 8192 - 80);
+        let file = File::create(folder(dir.path()).join(segment_name(timeline, Lsn(0), MIB_16))).unwrap();
+        let partial = |length: u32, remaining: u32, end: u64| {
+            file.write_all_at(&length.to_ne_bytes(), start).unwrap();
+            file.write_all_at(&remaining.to_ne_bytes(), 8192 + 16).unwrap();
+            is_partial_record(
+                dir.path(),
+                Lsn(start),
+                Position {
+                    timeline,
+                    lsn: Lsn(end),
+                },
+                MIB_16,
+                8192,
+            )
+        };
+        assert!(partial(81, 0, 8192));
+        assert!(partial(20_001, 20_001 - 80, 16_384));
+        assert!(!partial(80, 0, 8192), "a complete record");
+        assert!(!partial(0, 0, 8192), "zeroed WAL");
+        assert!(!partial(20_001, 12, 16_384), "the next page disagrees");
+        assert!(!partial(20_001, 20_001 - 80, 9000), "not at a page boundary");
     }
 
     #[test]

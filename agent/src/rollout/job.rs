@@ -117,13 +117,16 @@ impl Job {
     }
 
     pub async fn done(&self, step: u32, report: StepReport) -> Result<(), Stop> {
+        crate::failpoint::reach("rollout-step-executed");
         self.propose(RolloutAct::Done {
             id: self.rollout.id.clone(),
             step,
             epoch: self.epoch,
             report,
         })
-        .await
+        .await?;
+        crate::failpoint::reach("rollout-step-recorded");
+        Ok(())
     }
 
     /// A session that sees everything.

@@ -62,6 +62,15 @@ const CHECKS: &[Check] = &[
          FROM pg_prepared_xacts WHERE prepared < now() - interval '10 minutes'",
     ),
     server(
+        "streamed-archive",
+        Severity::Warning,
+        "SELECT format('%s receives no history files for the timeline IDs that pgctl skips, so a restore from its WAL stops at the next promotion', application_name),
+                'Also send WAL to that archive with archive_command, or restore with a numeric recovery_target_timeline (docs/external-backup-tools.md).'
+         FROM pg_stat_replication
+         WHERE application_name IN ('pg_receivewal', 'barman_receive_wal') AND current_setting('pgctl.clients', true) IS NOT NULL
+           AND (current_setting('archive_mode') = 'off' OR current_setting('archive_command') LIKE '%pgctl-wal%')",
+    ),
+    server(
         "slot-wal",
         Severity::Warning,
         "SELECT format('the slot %I, which nobody uses, holds %s of WAL', slot_name, pg_size_pretty(held)),

@@ -9,6 +9,7 @@ use proto::control::{Cluster, Member, RestartOrder, RestartServersRequest};
 use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(500);
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
 /// After so long without news somebody may want to know why.
 const QUIET: Duration = Duration::from_secs(15);
 
@@ -52,11 +53,45 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         return cancel(frame).await;
     }
     let due = to_come("--at", args.at.as_deref())?;
-    let cluster = frame.session.cluster().await?;
+    let (cluster, unknown) = with_current_settings(frame, args).await?;
     let plan = Plan::of(&cluster, args)?;
-    if plan.names.is_empty() {
-        return output::line("no server waits for a restart");
+    if !plan.names.is_empty() {
+        restart(frame, args, plan, due).await?;
+    } else if unknown.is_empty() {
+        output::line("no server waits for a restart")?;
     }
+    if unknown.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Refused {
+        id: "settings-not-applied".to_owned(),
+        message: format!(
+            "could not determine whether a restart is pending on {}: the current settings are not applied there yet",
+            unknown.join(", ")
+        ),
+        next: "Check these nodes with \"pgctl explain\", then repeat the command.".to_owned(),
+    })
+}
+
+/// Reads the cluster's status. For `--pending`, waits for the selected nodes to apply the current settings, and also
+/// returns the names of those that did not.
+async fn with_current_settings(frame: &Frame, args: &Args) -> Result<(Cluster, Vec<String>), Failure> {
+    let deadline = Instant::now() + SETTINGS_TIMEOUT;
+    loop {
+        let cluster = frame.session.cluster().await?;
+        let unknown: Vec<String> = with_servers(&cluster, &args.nodes)?
+            .into_iter()
+            .filter(|member| args.pending && member.settings_applied == Some(false))
+            .map(|member| member.name.clone())
+            .collect();
+        if unknown.is_empty() || Instant::now() >= deadline {
+            return Ok((cluster, unknown));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+async fn restart(frame: &Frame, args: &Args, plan: Plan, due: Option<i64>) -> Result<(), Failure> {
     confirm(&plan.question(due), args.yes)?;
     let request = RestartServersRequest {
         request: Session::request_id(),
@@ -169,7 +204,10 @@ async fn follow(session: &Session, request: &str, mut left: Vec<String>) -> Resu
             news = Instant::now();
         }
         match ended {
-            Some(ended) if ended.succeeded => return Ok(()),
+            Some(ended) if ended.succeeded => {
+                session.wait_until_visible().await;
+                return Ok(());
+            }
             Some(ended) => {
                 return Err(Failure::Refused {
                     id: "not-restarted".to_owned(),

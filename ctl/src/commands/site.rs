@@ -10,8 +10,17 @@ use std::io::Read;
 use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(300);
-/// How long the other cluster may seem to serve after it was stopped.
-const STOPS_WITHIN: Duration = Duration::from_secs(5);
+/// How long a check of the other site is repeated, because servers there or here may still be restarting.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The same for the verification of a handover, which needs the former primary to be running again.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Refusals that a restart in progress can cause.
+const TRANSIENT: [&str; 4] = [
+    "other-site-serves",
+    "site-lacks-wal",
+    "site-not-ready",
+    "handover-incomplete",
+];
 /// After so long without an end somebody may want to know why.
 const QUIET: Duration = Duration::from_secs(15);
 
@@ -52,6 +61,9 @@ struct Follow {
     /// A physical replication slot that you have made there
     #[arg(long, value_name = "NAME", default_value = "")]
     slot: String,
+    /// Stop writes here without verifying that the other cluster has every commit
+    #[arg(long)]
+    force: bool,
     /// Do not ask
     #[arg(long, short = 'y')]
     yes: bool,
@@ -59,8 +71,8 @@ struct Follow {
 
 #[derive(Debug, clap::Args)]
 struct Promote {
-    /// Do so although the other cluster takes writes: what it writes from now on is not here
-    #[arg(long)]
+    /// Promote even if the other cluster may accept writes or has commits that are missing here
+    #[arg(long, visible_alias = "force")]
     even_if_it_serves: bool,
     /// Do not ask
     #[arg(long, short = 'y')]
@@ -130,13 +142,21 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
         request: Session::request_id(),
         follow: conninfo,
         slot: args.slot.clone(),
-        even_if_it_serves: false,
+        even_if_it_serves: args.force,
+        verify_handover: false,
     };
     let after = direct(frame, &request, |cluster| {
         let site = cluster.site.as_ref();
         site.is_some_and(|site| site.phase == "following")
     })
     .await?;
+    if !args.force && before.site.as_ref().is_none_or(|site| site.phase == "stopping") {
+        let verify = DirectSiteRequest {
+            verify_handover: true,
+            ..request
+        };
+        send(frame, &verify, VERIFY_TIMEOUT).await?;
+    }
     told(frame, &after, || {
         let site = after.site.as_ref().map(said).unwrap_or_default();
         format!("{} {site}", after.name)
@@ -181,28 +201,35 @@ fn told(frame: &Frame, after: &Cluster, text: impl Fn() -> String) -> Result<(),
     }
 }
 
+/// Sends the request, and repeats it for up to `timeout` while it is refused for a reason that may be transient.
+async fn send(frame: &Frame, request: &DirectSiteRequest, timeout: Duration) -> Result<(), Failure> {
+    let asked = async |mut client: Client| client.direct_site(request.clone()).await;
+    let begun = Instant::now();
+    while let Err(failure) = frame.session.call(Intent::Write, asked).await {
+        let transient = matches!(&failure, Failure::Refused { id, .. } if TRANSIENT.contains(&id.as_str()));
+        if !transient || begun.elapsed() > timeout {
+            return Err(failure);
+        }
+        tokio::time::sleep(LOOK.max(begun.elapsed() / 10)).await;
+    }
+    Ok(())
+}
+
 /// Orders it, and waits until it is so.
 async fn direct(
     frame: &Frame,
     request: &DirectSiteRequest,
     done: impl Fn(&Cluster) -> bool,
 ) -> Result<Cluster, Failure> {
-    let asked = async |mut client: Client| client.direct_site(request.clone()).await;
+    send(frame, request, SETTLE_TIMEOUT).await?;
     let begun = Instant::now();
-    // That the other cluster was stopped a moment ago is not known here at once.
-    while let Err(failure) = frame.session.call(Intent::Write, asked).await {
-        let may_pass = matches!(&failure, Failure::Refused { id, .. } if id == "other-site-serves");
-        if !may_pass || begun.elapsed() > STOPS_WITHIN {
-            return Err(failure);
-        }
-        tokio::time::sleep(LOOK).await;
-    }
     let mut quiet = false;
     loop {
         // An agent that is behind, or none that answers, is no end.
         if let Ok(cluster) = frame.session.cluster().await
             && done(&cluster)
         {
+            frame.session.wait_until_visible().await;
             return Ok(cluster);
         }
         if begun.elapsed() > QUIET && !quiet {

@@ -385,6 +385,7 @@ async fn order(
             told.clone_from(&upgrade.note);
         }
         if done.contains(&upgrade.phase.as_str()) {
+            session.wait_until_visible().await;
             return Ok(upgrade);
         }
         if undone.contains(&upgrade.phase.as_str()) && upgrade.order.is_empty() {

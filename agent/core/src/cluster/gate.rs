@@ -378,12 +378,20 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
     let released = pledged(change);
     let written = written_under(state, change);
     let best = furthest(change).map(|(position, _)| position);
+    let intact_for = |quorum: &Quorum| {
+        let mut intact = released.clone();
+        intact.retain(|node, _| {
+            let position = change.released.get(node).and_then(Release::counted);
+            state.level == 0 || position.is_some_and(|at| !state.is_behind_its_grant(*node, at, quorum.epoch))
+        });
+        intact
+    };
     let kept = |quorum: &Quorum| {
         let proved = match state.level {
             0 => stood_for_by_a_later_holder(written, quorum, &released),
             _ => best.is_some_and(|best| state.has_all_of(quorum.epoch, best)),
         };
-        proved || quorum.covered_by(&released)
+        proved || quorum.covered_by(&intact_for(quorum))
     };
     match Quorum::possible(written).into_iter().find(|quorum| !kept(quorum)) {
         None => Reason::open(
@@ -393,7 +401,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
                 names(state, released.into_keys())
             ),
         ),
-        Some(quorum) => uncovered(state, &quorum, &released, ID),
+        Some(quorum) => uncovered(state, &quorum, &intact_for(&quorum), ID),
     }
 }
 

@@ -71,6 +71,14 @@ impl ClusterState {
             .any(|floor| floor <= position)
     }
 
+    /// Whether `node` has lost WAL with which it received a grant after `epoch`. It may have acknowledged commits of
+    /// `epoch` in that WAL, so its pledge no longer proves anything about them.
+    pub(super) fn is_behind_its_grant(&self, node: NodeId, position: Position, epoch: Epoch) -> bool {
+        self.history
+            .iter()
+            .any(|record| record.epoch > epoch && record.holder == node && Some(position) < record.position)
+    }
+
     /// Whether a grant accepted a loss that never came about: a later holder had more of the line before it. What was given up is
     /// there again, and somebody may have read it.
     fn was_taken_back(&self, grant: &EpochRecord) -> bool {

@@ -65,7 +65,14 @@ pub fn failover_risk(
         && target_position >= furthest
         && state.settings.sync_mode != SyncMode::Async
         && !state.sync.is_empty()
-        && state.sync.iter().all(|rule| rule.quorum().covered_by(&standing));
+        && state.sync.iter().all(|rule| {
+            let mut intact = standing.clone();
+            intact.retain(|node, _| {
+                position(*node).is_some_and(|at| !state.is_behind_its_grant(*node, at, rule.epoch))
+            });
+            rule.quorum().covered_by(&intact)
+                || furthest.is_some_and(|at| state.level > 0 && state.has_all_of(rule.epoch, at))
+        });
     let replay_age = report(target).and_then(|report| match &report.pg.as_ref()?.server {
         Server::Standby(standby) => standby.replay_age_ms.map(Duration::from_millis),
         _ => None,
@@ -169,6 +176,8 @@ mod tests {
                 vitals: Default::default(),
                 data: None,
                 strayed: None,
+                external_standby: false,
+                slot_names: None,
                 unrecovered: false,
                 not_streaming: None,
                 missing_slots: Default::default(),
@@ -189,6 +198,7 @@ mod tests {
             archive: None,
             level: 0,
             open_port: None,
+            progress: None,
         }
     }
 

@@ -37,6 +37,10 @@ impl TimelineHistory {
     pub const OF_NOBODY: &str =
         "# skipped: the cluster reserved a higher number for the promotion that made this file\n";
 
+    /// The placeholder for archives that another tool manages. Barman rejects a history file without entries, so this
+    /// one names timeline 0, which does not exist. PostgreSQL treats both forms alike.
+    pub const PORTABLE_PLACEHOLDER: &str = "0\t0/0\tunused timeline ID, skipped by pgctl\n";
+
     /// The history of `timeline` with these ancestors.
     ///
     /// A server whose recovery ended before the timeline began that it was told to follow writes that this one was left before
@@ -56,6 +60,9 @@ impl TimelineHistory {
     #[must_use]
     pub fn parse(timeline: TimelineId, content: &str) -> Option<TimelineHistory> {
         let mut switches = Vec::new();
+        if content == Self::PORTABLE_PLACEHOLDER {
+            return Some(TimelineHistory::new(timeline, switches));
+        }
         for line in content
             .lines()
             .map(str::trim)

@@ -71,10 +71,17 @@ impl World {
             .filter(|node| !without.contains(node))
             .filter_map(|node| Some((node, self.usable(node)?)))
             .collect();
-        let pledged: Pledged = left
-            .iter()
-            .map(|(node, data)| (id(*node), Some(data.id)))
-            .collect();
+        // A node with less WAL than at a later grant has lost some of what it acknowledged.
+        let pledged = |epoch: Epoch| -> Pledged {
+            let intact = left.iter().filter(|(node, data)| {
+                let mut grants = state
+                    .history
+                    .iter()
+                    .filter(|it| it.epoch > epoch && it.holder == id(*node));
+                state.level == 0 || grants.all(|grant| grant.position <= Some(self.wal.position(data.place)))
+            });
+            intact.map(|(node, data)| (id(*node), Some(data.id))).collect()
+        };
         let furthest = left.iter().map(|(_, data)| self.wal.position(data.place)).max();
         // Whoever has reached the point at which an epoch was granted has everything from before it. Not so where the grant accepted a
         // loss, and a later one found more than it had.
@@ -90,7 +97,31 @@ impl World {
         !left.is_empty()
             && Quorum::possible(&state.sync)
                 .iter()
-                .all(|quorum| quorum.covered_by(&pledged) || proved(quorum.epoch))
+                .all(|quorum| quorum.covered_by(&pledged(quorum.epoch)) || proved(quorum.epoch))
+    }
+
+    /// Sometimes a standby cannot replay the WAL that it pledged. Its agent kills it instead of promoting it, and it
+    /// restarts with less WAL under the same data ID. Another node still has that WAL, but may be down.
+    pub fn damage_unreplayed_wal(&mut self, node: usize) -> bool {
+        // Drawing a random number would change the runs that are known to catch the mutants.
+        let chosen = self.mutant.is_none() && self.now.is_multiple_of(7) && self.may_lose_data();
+        let Some(mut data) = self
+            .usable(node)
+            .filter(|_| chosen && self.can_do_without(&[node]))
+        else {
+            return false;
+        };
+        let readable = data.place.lsn.midpoint(self.wal.start(data.place.branch)) + 1;
+        if readable >= data.place.lsn {
+            return false;
+        }
+        self.tally
+            .count("a standby could not replay the WAL that it had pledged");
+        self.note(|| format!("--- n{} can replay only up to {readable}", node + 1));
+        self.kill_server(node);
+        data.place.lsn = readable;
+        self.nodes[node].server.data = Some(data);
+        true
     }
 
     /// A disk is new, or holds what it once did.

@@ -80,6 +80,8 @@ impl World {
                 .data
                 .filter(|data| data.strayed)
                 .map(|_| "it was written to without a grant".to_owned()),
+            external_standby: false,
+            slot_names: None,
             unrecovered: server.data.is_some_and(|data| data.unrecovered),
             not_streaming: None,
             missing_slots: Default::default(),

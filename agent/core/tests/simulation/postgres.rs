@@ -341,6 +341,9 @@ impl World {
         let (Run::Standby, Some(data)) = (server.run, server.data) else {
             return;
         };
+        if self.damage_unreplayed_wal(node) {
+            return;
+        }
         let branch = self.wal.begin(timeline.0, Some(data.place));
         let place = Place {
             branch,

@@ -59,6 +59,7 @@ impl World {
             archive: None,
             level: if it.old { 0 } else { FEATURE_LEVEL },
             open_port: None,
+            progress: None,
         }
     }
 

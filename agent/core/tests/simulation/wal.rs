@@ -81,6 +81,11 @@ impl Wal {
         Some(at.lsn)
     }
 
+    /// Where `branch` leaves its parent.
+    pub fn start(&self, branch: usize) -> u64 {
+        self.branches[branch].parent.map_or(0, |parent| parent.lsn)
+    }
+
     pub fn timeline(&self, branch: usize) -> u32 {
         self.branches[branch].timeline
     }

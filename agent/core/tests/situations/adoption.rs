@@ -61,3 +61,18 @@ fn its_epoch_is_granted_on_the_timeline_that_it_writes() {
         [NodeAction::Configure { .. }]
     ));
 }
+
+#[test]
+fn a_standby_of_an_external_primary_is_neither_started_nor_promoted() {
+    let state = chosen();
+    for (mut pg, external) in [
+        (down(), true),
+        (standby(at(1, 300), false), true),
+        (standby(at(1, 300), true), false),
+    ] {
+        pg.external_standby = external;
+        let decision = decide(&node_view(N1, &state, pg));
+        assert_eq!(decision.actions, []);
+        assert_eq!(decision.reasons[0].id, "primary-is-a-member");
+    }
+}

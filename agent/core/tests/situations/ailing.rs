@@ -50,6 +50,7 @@ fn serves(state: &ClusterState, vitals: Vitals) -> NodeView<'_> {
         synchronous_slots: ["pgctl_n2_2", "pgctl_n3_3"].map(str::to_owned).into(),
         slot_budget_bytes: 16 << 30,
         refuse_clients: false,
+        standby_cluster: false,
         apply_delay_ms: 0,
         settings: Default::default(),
     };

@@ -413,3 +413,16 @@ fn what_was_received_of_a_line_that_was_left_counts_for_nothing() {
     forgetful.history.clear();
     assert_eq!(forgetful.lacks(at(1, 9_000), end), None);
 }
+
+#[test]
+fn a_node_that_lost_wal_since_its_grant_proves_nothing_about_earlier_commits() {
+    let mut state = naming_data(SyncMode::Quorum);
+    let pledge = |node, lsn| (node, with(first(node), told(2, lsn)));
+    let change = grant(&state, N2, &[pledge(N2, 300), pledge(N3, 250)]);
+    commit(&mut state, change);
+    // n2 alone may have acknowledged the commits between 250 and 300.
+    let short = grant(&state, N3, &[pledge(N2, 200), pledge(N3, 250)]);
+    assert_eq!(shut(&state, &short), ["acknowledged-commits-are-kept"]);
+    let old_primary = grant(&state, N1, &[pledge(N1, 300), pledge(N2, 200)]);
+    assert_eq!(shut(&state, &old_primary), [""; 0]);
+}

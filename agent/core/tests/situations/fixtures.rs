@@ -149,6 +149,8 @@ pub fn observed(server: Server, control: ControlState, timeline: u32) -> PgObser
         vitals: Default::default(),
         data: None,
         strayed: None,
+        external_standby: false,
+        slot_names: None,
         unrecovered: false,
         not_streaming: None,
         missing_slots: Default::default(),
@@ -281,6 +283,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
         archive: None,
         level: 0,
         open_port: None,
+        progress: None,
     }
 }
 

@@ -11,6 +11,7 @@ mod duties;
 mod evidence;
 mod fixtures;
 mod gate;
+mod handover;
 mod mangled_reports;
 mod node;
 mod pg_upgrade;

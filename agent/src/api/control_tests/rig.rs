@@ -139,6 +139,12 @@ impl FakeDevices {
 struct FakeServer;
 
 impl ServerHere for FakeServer {
+    fn probe_site(
+        &self,
+        _: agent_core::cluster::OtherSite,
+    ) -> BoxFuture<'_, Vec<agent_core::handover::RemoteServer>> {
+        Box::pin(async { Vec::new() })
+    }
     fn reload(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
@@ -222,6 +228,8 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
             vitals: Default::default(),
             data: None,
             strayed: None,
+            external_standby: false,
+            slot_names: None,
             unrecovered: false,
             not_streaming: None,
             missing_slots: Default::default(),
@@ -242,6 +250,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         archive: None,
         level: 0,
         open_port: None,
+        progress: None,
     }
 }
 

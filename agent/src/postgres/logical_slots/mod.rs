@@ -23,7 +23,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-pub(super) use state_file::{any_logical, is_copy};
+pub(super) use state_file::{any_logical, is_copy, slot_names};
 
 const DOING: &str = "look after the logical slots";
 const WITHIN: Duration = Duration::from_secs(5);
@@ -148,6 +148,45 @@ impl Instance {
             self.advance(slot).await?;
         }
         Ok(())
+    }
+
+    /// Before a promotion: drops the copies of slots that are not in `names`, which the primary had `age` ago. The periodic
+    /// comparison may not have noticed yet that they were dropped, and on a primary they would retain WAL forever.
+    ///
+    /// # Errors
+    /// When the server does not answer or refuses.
+    pub async fn drop_slot_copies_except(&self, names: &[String], age: Duration) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        // Older versions have no logical slots of their own on a standby.
+        let all_are_copies = self.major() < DECODES_ON_STANDBYS;
+        // A copy that was made after the list may be of a newer slot.
+        let is_newer = |name: &String| {
+            self.copies()
+                .lock()
+                .placed
+                .get(name)
+                .is_some_and(|at| at.elapsed() <= age)
+        };
+        let deleted: Vec<String> = slot_names(data_dir)
+            .iter()
+            .flatten()
+            .filter(|name| !name.starts_with(super::SLOT_PREFIX) && !names.contains(name) && !is_newer(name))
+            .filter(|name| all_are_copies || is_copy(data_dir, name))
+            .map(|name| sql_literal(name))
+            .collect();
+        if deleted.is_empty() {
+            return Ok(());
+        }
+        let sql = format!(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+             WHERE slot_type = 'logical' AND NOT active AND slot_name IN ({})",
+            deleted.join(", ")
+        );
+        self.kept_session(WITHIN)
+            .await?
+            .session
+            .execute(DOING, &sql, WITHIN)
+            .await
     }
 
     async fn logical_slots(&self, session: &Session) -> Result<Vec<Slot>, PgError> {

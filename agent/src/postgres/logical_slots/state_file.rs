@@ -18,6 +18,14 @@ pub fn folder(data_dir: &Path) -> std::path::PathBuf {
     data_dir.join("pg_replslot")
 }
 
+/// The names of all slots in a data directory; `None` if they cannot be listed.
+pub fn slot_names(data_dir: &Path) -> Option<Vec<String>> {
+    let entries = std::fs::read_dir(folder(data_dir)).ok()?;
+    entries
+        .map(|entry| entry.ok()?.file_name().into_string().ok())
+        .collect()
+}
+
 /// Beside the file of a copy. It goes with the slot: the server removes the whole folder.
 pub const MARK: &str = "pgctl-copy";
 

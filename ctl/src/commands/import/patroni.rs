@@ -282,6 +282,12 @@ pub fn import(documents: Vec<Value>, dynamic: Option<Value>) -> Result<Imported,
         files.push(("settings.sh".to_owned(), settings));
     }
     left(&json!({ "bootstrap": { "dcs": shared } }), "", &mut left_out);
+    if nodes.len() == 1 {
+        left_out.push(
+            "other members: one file yields a one-node cluster, and the agent refuses to start one from a standby; \
+             if Patroni has more members, pass all their files in one command".to_owned(),
+        );
+    }
     if nodes.len() == 2 {
         left_out.push(
             "two nodes have no majority without each other: add a witness to cluster.members".to_owned(),

@@ -43,6 +43,18 @@ fn tell_the_system_id(view: &NodeView<'_>) -> Decision<NodeAction> {
 }
 
 fn create(view: &NodeView<'_>) -> Decision<NodeAction> {
+    // The coordinator prefers a primary's data. If it chose a standby's, that standby's primary is not a member, and
+    // nothing here can fence it.
+    let streams = matches!(&view.pg.server, Server::Standby(standby) if standby.receiver.is_some());
+    if view.state.system_id.is_none() && (view.pg.external_standby || streams) {
+        let reason = Reason::shut(
+            "primary-is-a-member",
+            "cannot bootstrap from this data directory: it is a standby, and its primary is not a cluster member",
+            "list every node in cluster.members, empty each agent's state_dir, and restart the agents; \
+             if the primary is permanently gone, promote this server with pg_ctl promote",
+        );
+        return Decision::wait("standby-of-an-external-primary", reason);
+    }
     match &view.pg.server {
         Server::NoData => match view.may_retry() {
             Ok(()) => Decision::act("create-the-database", NodeAction::CreateDatabase),

@@ -25,7 +25,7 @@ pub use at_work::decide_at_work;
 pub use copying::{LOOK_FOR_A_BACKUP, Rung};
 
 use super::Decision;
-use crate::cluster::{ClusterState, Command, RestoreTarget, ServerSettings, SyncRule};
+use crate::cluster::{ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncRule};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::pg::{Lsn, SystemId, TimelineId};
 use crate::reason::Reason;
@@ -163,6 +163,9 @@ pub struct Conf {
     /// Clients are kept out, and those that are in are ended.
     #[serde(default)]
     pub refuse_clients: bool,
+    /// The cluster follows another one and promotes no node without an operator's request.
+    #[serde(default)]
+    pub standby_cluster: bool,
     /// `recovery_min_apply_delay`.
     #[serde(default)]
     pub apply_delay_ms: u64,
@@ -182,6 +185,10 @@ impl Conf {
             synchronous_slots: Vec::new(),
             slot_budget_bytes: state.settings.slot_budget_bytes,
             refuse_clients: state.clients.refused.is_some(),
+            standby_cluster: state
+                .following
+                .as_ref()
+                .is_some_and(|site| site.phase == SitePhase::Following),
             // Whoever is to be promoted is late no longer.
             apply_delay_ms: match state.holder {
                 Some(holder) if holder == node => 0,

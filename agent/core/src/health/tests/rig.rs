@@ -77,6 +77,8 @@ pub(super) fn observed(server: Server) -> Arc<PgObservation> {
         vitals: Default::default(),
         data: None,
         strayed: None,
+        external_standby: false,
+        slot_names: None,
         unrecovered: false,
         not_streaming: None,
         missing_slots: Default::default(),
@@ -142,6 +144,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         archive: None,
         level: 0,
         open_port: None,
+        progress: None,
     }
 }
 

@@ -1,0 +1,144 @@
+//! Checks that writes can move between two sites without a lost commit or a second primary.
+//!
+//! The two clusters share no Raft log, so the evidence is what the other site's servers answer on a replication
+//! connection. A server that answers without revealing its role counts as a possible primary.
+
+use crate::pg::{Position, SystemId};
+use serde::{Deserialize, Serialize};
+
+/// The result of probing one server of the other site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoteServer {
+    /// `host:port`
+    pub address: String,
+    pub state: RemoteState,
+}
+
+/// What a server of the other site answered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "is", rename_all = "kebab-case")]
+pub enum RemoteState {
+    /// No TCP connection could be opened.
+    Unreachable,
+    /// The server accepts TCP connections, but the login or the query failed.
+    Unknown {
+        error: String,
+    },
+    Primary {
+        system_id: SystemId,
+    },
+    Standby {
+        system_id: SystemId,
+        /// The end of its WAL.
+        position: Position,
+        /// It belongs to a pgctl cluster that can promote it automatically.
+        may_fail_over: bool,
+    },
+}
+
+/// Why writes cannot move.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("server {0} of the other site is a primary and takes writes")]
+    Primary(String),
+    #[error("server {address} of the other site is running, but its role could not be determined: {error}")]
+    UnknownRole { address: String, error: String },
+    #[error("server {0} of the other site belongs to an active cluster, which can promote it at any time")]
+    ActiveCluster(String),
+    #[error("{server} has WAL up to {theirs}, but the node to be promoted has it only up to {ours}")]
+    MissingWal {
+        server: String,
+        theirs: Position,
+        ours: Position,
+    },
+    #[error("no server of the other site is reachable and has a copy of this database cluster")]
+    NoSuccessor,
+    #[error("the other site has received WAL up to {theirs}, but this cluster wrote up to {ours}")]
+    SuccessorBehind { theirs: Position, ours: Position },
+}
+
+/// Whether a server at `position` lacks WAL of a server at `other`. The point of a timeline switch is on both timelines.
+#[must_use]
+pub fn is_behind(position: Position, other: Position) -> bool {
+    position < other && position.lsn != other.lsn
+}
+
+/// Checks that a standby cluster whose best node is at `ours` may be promoted. An unreachable site is no obstacle:
+/// that is the disaster for which the standby cluster exists.
+///
+/// # Errors
+/// The other site may still accept writes, or has WAL that is missing here.
+pub fn may_promote(system: SystemId, ours: Position, others: &[RemoteServer]) -> Result<(), Obstacle> {
+    let mut missing_wal = None;
+    for server in others {
+        let address = server.address.clone();
+        match &server.state {
+            RemoteState::Unreachable => {}
+            RemoteState::Primary { system_id } | RemoteState::Standby { system_id, .. }
+                if *system_id != system => {}
+            RemoteState::Primary { .. } => return Err(Obstacle::Primary(address)),
+            RemoteState::Standby {
+                may_fail_over: true, ..
+            } => return Err(Obstacle::ActiveCluster(address)),
+            RemoteState::Standby { position, .. } if is_behind(ours, *position) => {
+                let server = format!("server {address} of the other site");
+                missing_wal = Some(Obstacle::MissingWal {
+                    server,
+                    theirs: *position,
+                    ours,
+                });
+            }
+            RemoteState::Standby { .. } => {}
+            RemoteState::Unknown { error } => {
+                // Several nodes probe each server, and another node's login may have succeeded.
+                let identified = |other: &RemoteServer| {
+                    other.address == address
+                        && matches!(
+                            other.state,
+                            RemoteState::Primary { .. } | RemoteState::Standby { .. }
+                        )
+                };
+                if !others.iter().any(identified) {
+                    return Err(Obstacle::UnknownRole {
+                        address,
+                        error: error.clone(),
+                    });
+                }
+            }
+        }
+    }
+    missing_wal.map_or(Ok(()), Err)
+}
+
+/// Whether the other site has been promoted already, so that there is nothing to hand over.
+#[must_use]
+pub fn has_primary(system_id: SystemId, others: &[RemoteServer]) -> bool {
+    others
+        .iter()
+        .any(|server| server.state == RemoteState::Primary { system_id })
+}
+
+/// Checks that a standby of the other site has this cluster's WAL up to `ours`.
+///
+/// # Errors
+/// No standby there could be shown to have it.
+pub fn has_received(system: SystemId, ours: Position, others: &[RemoteServer]) -> Result<(), Obstacle> {
+    let positions = others.iter().filter_map(|server| match server.state {
+        RemoteState::Standby {
+            system_id, position, ..
+        } if system_id == system => Some(position),
+        _ => None,
+    });
+    let unknown = |server: &RemoteServer| match &server.state {
+        RemoteState::Unknown { error } => Some(Obstacle::UnknownRole {
+            address: server.address.clone(),
+            error: error.clone(),
+        }),
+        _ => None,
+    };
+    match positions.max() {
+        Some(theirs) if is_behind(theirs, ours) => Err(Obstacle::SuccessorBehind { theirs, ours }),
+        Some(_) => Ok(()),
+        None => Err(others.iter().find_map(unknown).unwrap_or(Obstacle::NoSuccessor)),
+    }
+}
