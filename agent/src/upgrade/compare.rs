@@ -21,6 +21,8 @@ const IN_STEP_WITHIN: Duration = Duration::from_secs(60);
 /// Values are compared as text, and must be written alike by both versions.
 const ALIKE: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
     SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = pg_catalog";
+/// The whole row. A bare `t` would mean the column of that name, if the table has one.
+const ROW: &str = "ROW(t.*)::text";
 
 /// What came of one table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,9 +137,9 @@ async fn question(session: &Session, table: &str) -> Result<String, String> {
     );
     let rows = asked(session, &key).await?;
     let key = rows.into_iter().next().and_then(|row| row.into_iter().next()?);
-    let key = key.map_or_else(|| "t::text".to_owned(), |key| format!("concat_ws('/', {key})"));
+    let key = key.map_or_else(|| ROW.to_owned(), |key| format!("concat_ws('/', {key})"));
     Ok(format!(
-        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5(t::text), 1, 15))::bit(60)::bigint::numeric) \
+        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({ROW}), 1, 15))::bit(60)::bigint::numeric) \
          FROM ONLY {table} t GROUP BY 1"
     ))
 }
@@ -148,5 +150,6 @@ async fn buckets(session: &Session, sql: &str) -> Result<Buckets, String> {
         let [bucket, count, sum] = <[Option<String>; 3]>::try_from(row).ok()?;
         Some((bucket?, (count?, sum?)))
     };
-    Ok(rows.into_iter().filter_map(read).collect())
+    let buckets: Option<Buckets> = rows.into_iter().map(read).collect();
+    buckets.ok_or_else(|| "could not compute the checksum of a table".to_owned())
 }

@@ -218,8 +218,8 @@ impl Job<'_> {
                 database,
             };
             link.subscribe(Begins::WithACopy).await?;
-            if !link.has_its_slot().await? {
-                // The old cluster has failed over meanwhile.
+            if let Some(gap) = link.gap().await? {
+                tracing::warn!("copying the database again: {gap}");
                 link.unsubscribe().await?;
                 link.subscribe(Begins::WithACopy).await?;
             }
@@ -262,6 +262,7 @@ impl Job<'_> {
             let session = new.open(&database.name).await?;
             asked(&session, "ANALYZE").await?;
         }
+        adapt_commits(old, new, databases).await?;
         self.reach(UpgradePhase::Following).await
     }
 
@@ -275,20 +276,16 @@ impl Job<'_> {
                 to: &new,
                 database,
             };
-            // It is lost with the primary that had it; and the new side may have more than the next primary.
-            if !link.has_its_slot().await? {
+            if let Some(gap) = link.gap().await? {
                 if self.upgrade.copies_files {
-                    return Err(LOST_ITS_SLOT.to_owned());
+                    return Err(format!("{gap}: pgctl upgrade abort, and start again"));
                 }
-                tracing::warn!(
-                    database = database.name,
-                    "the old cluster has failed over: everything is copied anew"
-                );
                 return self.reach(UpgradePhase::Copying).await;
             }
         }
         // Of a cutover that was undone, or a rollback whose end nobody saw, something may be left.
-        turnover::reverse(&old, &new, &databases).await
+        turnover::reverse(&old, &new, &databases).await?;
+        adapt_commits(&old, &new, &databases).await
     }
 
     fn out_of_room(&self) -> Option<String> {
@@ -346,12 +343,10 @@ impl Job<'_> {
                 to: &old,
                 database,
             };
-            if ordered != Some(UpgradeOrder::Finish) && !link.has_its_slot().await? {
-                let why = format!(
-                    "there is no way back any more: the slot of {} was lost with a primary of the new cluster; \
-                     pgctl upgrade finish",
-                    database.name
-                );
+            if ordered != Some(UpgradeOrder::Finish)
+                && let Some(gap) = link.gap().await?
+            {
+                let why = format!("there is no way back any more: {gap}; pgctl upgrade finish");
                 if ordered.is_some() {
                     self.note(&why, true, None).await;
                     return Ok(());
@@ -362,7 +357,7 @@ impl Job<'_> {
         match ordered {
             Some(UpgradeOrder::Rollback) => self.roll_back().await,
             Some(UpgradeOrder::Finish) => self.reach(UpgradePhase::Finishing).await,
-            _ => Ok(()),
+            _ => adapt_commits(&new, &old, &databases).await,
         }
     }
 
@@ -415,4 +410,14 @@ impl Job<'_> {
         }
         Ok(())
     }
+}
+
+/// Chooses the commit mode of each subscription: see [`super::continuity`].
+async fn adapt_commits(from: &Primary, to: &Primary, databases: &[Database]) -> Result<(), String> {
+    // Each database takes a connection on both primaries.
+    for batch in databases.chunks(4) {
+        let adapt = |database| async move { Link { from, to, database }.adapt_commits().await };
+        futures::future::try_join_all(batch.iter().map(adapt)).await?;
+    }
+    Ok(())
 }

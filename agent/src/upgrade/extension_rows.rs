@@ -117,7 +117,7 @@ impl Carried {
             columns,
         } in &self.tables
         {
-            let read = format!("SELECT json_agg(t) FROM (SELECT {columns} FROM {name} {condition}) t");
+            let read = format!("SELECT json_agg(t.*) FROM (SELECT {columns} FROM {name} {condition}) t");
             if let Some(rows) = text(from, DOING, &read).await? {
                 let rows = sql_literal(&rows);
                 sql.push(format!(

@@ -1,5 +1,6 @@
 //! Logical replication from one side to the other, in either direction: one publication, slot and subscription for each database.
 
+use super::continuity::{self, Commits};
 use super::node_file::KEEPS_SLOTS;
 use super::primary::{Primary, asked};
 use super::schema::{Database, OWN_SCHEMA};
@@ -9,13 +10,22 @@ use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(30);
 /// Of the publication and of the subscription.
-const NAME: &str = "pgctl_upgrade";
+pub(super) const NAME: &str = "pgctl_upgrade";
 
 /// Where replication goes in one database.
 pub(super) struct Link<'a> {
     pub from: &'a Primary,
     pub to: &'a Primary,
     pub database: &'a Database,
+}
+
+/// Why changes of the named database may be missing on the subscriber.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Gap {
+    #[error("the replication slot for database \"{0}\" was lost")]
+    SlotLost(String),
+    #[error("the subscribing cluster failed over and may have missed changes in database \"{0}\"")]
+    SubscriberFailedOver(String),
 }
 
 /// How far the first copy is.
@@ -50,7 +60,7 @@ pub(super) async fn text(
 }
 
 /// Something of this database's subscription; `None` where there is none.
-async fn subscription(session: &Session, what: &str) -> Result<Option<String>, String> {
+pub(super) async fn subscription(session: &Session, what: &str) -> Result<Option<String>, String> {
     let sql = format!(
         "SELECT {what} FROM pg_subscription WHERE subname = '{NAME}' \
          AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"
@@ -113,13 +123,20 @@ impl Link<'_> {
                 run(&to, doing, &format!("TRUNCATE {tables}")).await?;
             }
         }
+        match begins {
+            Begins::WithACopy => continuity::record_baseline(&to, Commits::Asynchronous).await?,
+            Begins::AfterItsFiles => continuity::record_baseline(&to, Commits::Synchronous).await?,
+            // Recorded before the clients moved.
+            Begins::AtATurnover => {}
+        }
+        let commits = if copy { "off" } else { "on" };
         // Otherwise the slot would be told that standbys need not keep it.
         let kept = begins == Begins::AtATurnover
             && keeps_slots(&to).await?
             && keeps_slots(&self.from.open(&self.database.name).await?).await?;
         let sql = format!(
             "CREATE SUBSCRIPTION {NAME} CONNECTION {} PUBLICATION {NAME} \
-             WITH (slot_name = '{}', create_slot = {copy}, copy_data = {copy}, enabled = {copy}{})",
+             WITH (slot_name = '{}', create_slot = {copy}, copy_data = {copy}, enabled = {copy}, synchronous_commit = {commits}{})",
             sql_literal(&self.from.for_subscriptions(&self.database.name)),
             slot_name(self.database),
             if kept { ", failover = true" } else { "" },
@@ -158,6 +175,18 @@ impl Link<'_> {
     /// Ends the subscription, if there is one, and leaves the other side's slot alone.
     pub async fn unsubscribe(&self) -> Result<(), String> {
         unsubscribe(&self.to.open(&self.database.name).await?).await
+    }
+
+    /// Why the subscriber can no longer be shown to receive every change; `None` if it can.
+    pub async fn gap(&self) -> Result<Option<Gap>, String> {
+        let name = &self.database.name;
+        if !self.has_its_slot().await? {
+            return Ok(Some(Gap::SlotLost(name.clone())));
+        }
+        let verified = continuity::verify(self.to, &self.to.open(name).await?).await?;
+        Ok(verified
+            .is_none()
+            .then(|| Gap::SubscriberFailedOver(name.clone())))
     }
 
     /// Whether the publisher still has what the subscriber needs.
@@ -272,7 +301,7 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
 
 /// With nothing under way on that side: what comes back begins here. What was there before came from the other side.
 ///
-/// A subscription commits without waiting for disks and standbys; one worker that waited for each of its clients' transactions
+/// During a cutover the subscription commits without waiting for disks and standbys; one worker that waited for each of its clients' transactions
 /// would not keep up with them. So this waits once for all of them, before clients are told that their rows are on this side.
 pub(super) async fn begin_here(session: &Session, database: &Database) -> Result<(), String> {
     let doing = "have what came over made safe";

@@ -29,6 +29,8 @@
 mod by_files;
 mod checks;
 mod compare;
+mod continuity;
+mod database_settings;
 mod executor;
 mod extension_rows;
 mod in_place;

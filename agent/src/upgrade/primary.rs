@@ -1,11 +1,13 @@
 //! The primary of one of the two clusters: where it is, and sessions with it.
 
 use super::Upgrades;
+use super::continuity::Promotion;
 use super::node_file::further;
 use crate::config::HostPort;
 use crate::ports::{SqlRows, SqlSession};
 use crate::postgres::{Session, UPGRADE_ROLE, write_conninfo};
 use agent_core::cluster::{ClusterState, MemberKind, Upgrade};
+use agent_core::time::WallTime;
 use futures::future::join_all;
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest};
@@ -16,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 const CONNECT: Duration = Duration::from_secs(2);
 /// No query of an upgrade's is written to the server's log: a subscription has a password in it.
 const OPTIONS: &str = "-c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=5000 -c default_transaction_read_only=off \
-    -c log_statement=none -c log_min_duration_statement=-1 -c log_min_error_statement=panic";
+    -c synchronous_commit=on -c log_statement=none -c log_min_duration_statement=-1 -c log_min_error_statement=panic";
 /// Not ended with the sessions of clients: see `postgres::clients`.
 const APPLICATION: &str = "pgctl-upgrade";
 
@@ -26,6 +28,10 @@ pub(super) struct Primary {
     pub address: HostPort,
     /// `host:port` of its agent.
     pub agent: String,
+    /// The cluster's promotions, oldest first.
+    pub promotions: Vec<Promotion>,
+    /// When the upgrade started.
+    pub upgrade_started: WallTime,
     /// Every server of the cluster.
     servers: Vec<HostPort>,
     password: String,
@@ -44,6 +50,8 @@ impl Primary {
         Ok(Primary {
             address: address(&holder.postgres)?,
             agent: holder.peer.clone(),
+            promotions: state.history.iter().map(Promotion::from).collect(),
+            upgrade_started: upgrade.since,
             servers: servers.collect(),
             password: upgrade.password.clone(),
         })
@@ -61,6 +69,8 @@ impl Primary {
             address: address
                 .ok_or_else(|| format!("{} has told no address of its new server", holder.name))?,
             agent: holder.peer.clone(),
+            promotions: cluster.history.iter().map(Promotion::from).collect(),
+            upgrade_started: upgrade.since,
             servers: cluster
                 .members
                 .iter()

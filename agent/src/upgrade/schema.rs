@@ -189,7 +189,7 @@ impl Programs<'_> {
             .into_iter()
             .filter_map(|row| row.into_iter().next()?)
             .collect();
-        let schema = where_they_belong(&without_own_objects(schema), &at_home_in_one);
+        let schema = where_they_belong(&without_own_objects(&schema), &at_home_in_one);
         let whole = format!("{schema}\n{OWN_OBJECTS}");
         let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1", "--single-transaction"];
         self.run("psql", &arguments, new, &database.name, Some(whole))
@@ -275,11 +275,21 @@ fn is_of_the_agents(line: &str) -> bool {
 }
 
 /// What makes a database, and what belongs into it. `pg_dump --create` writes both, with `\connect` between them.
-fn split_at_connect(dump: &str) -> Option<(&str, &str)> {
-    let at = dump.find("\n\\connect ")? + 1;
-    let rest = &dump[at..];
-    let end = rest.find('\n').map_or(rest.len(), |end| end + 1);
-    Some((&dump[..at], &rest[end..]))
+///
+/// After the database's properties, `pg_dump` connects again. That would roll back the transaction in which the schema is
+/// loaded, so the second `\connect` is removed.
+fn split_at_connect(dump: &str) -> Option<(&str, String)> {
+    let (create, rest) = dump.split_at(dump.find("\n\\connect ")? + 1);
+    let (connect, schema) = rest.split_once('\n')?;
+    let (before, after) = schema.split_at(
+        schema
+            .find("; Type: DATABASE PROPERTIES;")
+            .unwrap_or(schema.len()),
+    );
+    Some((
+        create,
+        before.to_owned() + &after.replacen(&format!("\n{connect}\n"), "\n", 1),
+    ))
 }
 
 /// What the upgrade itself has made beside schemas, and makes on the new side by itself.
@@ -363,6 +373,18 @@ mod tests {
         assert_eq!(create, "CREATE DATABASE app;\n\\unrestrict x\n");
         assert_eq!(schema, "\\restrict x\nCREATE TABLE a ();\n");
         assert_eq!(split_at_connect("CREATE TABLE a ();"), None);
+    }
+
+    #[test]
+    fn only_the_reconnect_after_the_database_properties_is_removed() {
+        let properties = "-- Name: app; Type: DATABASE PROPERTIES;\nALTER DATABASE app SET a TO b;\n";
+        let comment = "COMMENT ON TABLE t IS '\n\\connect app\n';\n";
+        let schema = |body: String| split_at_connect(&format!("\n\\connect app\n{body}")).unwrap().1;
+        assert_eq!(
+            schema(format!("{properties}\\connect app\n{comment}")),
+            format!("{properties}{comment}")
+        );
+        assert_eq!(schema(comment.to_owned()), comment);
     }
 
     #[test]

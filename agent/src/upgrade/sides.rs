@@ -11,13 +11,15 @@ use std::time::{Duration, Instant};
 /// How long clients may be kept waiting before everything is undone.
 const CUTOVER_WITHIN: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
+const FIT_POLL: Duration = Duration::from_millis(250);
 
 impl Job<'_> {
     /// Clients change to the new cluster. Until the one entry that says so everything is undone by an entry that says the opposite.
     pub(super) async fn cut_over(&self) -> Result<(), String> {
+        let fit = self.wait_until_fit().await;
         let (old, new) = (self.old()?, self.new_side().await?);
         let ready = async {
-            self.is_fit_to_serve().await?;
+            fit?;
             let databases = self.databases(&old).await?;
             let line = connect(self.room, &new.agent).await?;
             Ok::<_, String>((turnover::prepare(&old, &new, &databases).await?, line))
@@ -38,6 +40,7 @@ impl Job<'_> {
                 tokio::time::sleep(POLL).await;
             }
             tracing::info!(after = ?begun.elapsed(), "no client is left");
+            crate::failpoint::reach("cutover-clients-closed");
             turnover::turn_over(&ready.pairs).await
         };
         self.settle(begun, turn, work, UpgradePhase::Switched, UpgradePhase::Following)
@@ -48,6 +51,7 @@ impl Job<'_> {
             .as_ref()
             .filter(|it| it.phase == UpgradePhase::Switched)
         {
+            crate::failpoint::reach("cutover-recorded");
             if let Some(poolers) = (self.room.poolers)() {
                 poolers.leave();
             }
@@ -196,9 +200,20 @@ impl Job<'_> {
         }
     }
 
+    /// The new cluster's standbys may still be joining when the phase `following` begins.
+    async fn wait_until_fit(&self) -> Result<(), String> {
+        self.has_no_rollout()?;
+        let deadline = Instant::now() + turnover::CATCH_UP;
+        loop {
+            match self.is_fit_to_serve().await {
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(FIT_POLL).await,
+                result => return result,
+            }
+        }
+    }
+
     /// Whether the new cluster is as safe as the old one.
     async fn is_fit_to_serve(&self) -> Result<(), String> {
-        self.has_no_rollout()?;
         let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
         // A single server is without them for good, and so was the old one.
         let data_nodes = cluster.members.iter().filter(|member| member.kind == "data");

@@ -1,8 +1,10 @@
 //! What happens between the moment in which one side has no clients left and the one in which the other takes them: the rest is
 //! replicated, sequences follow, and the way back begins.
 
+use super::continuity::{self, Commits};
+use super::database_settings;
 use super::extension_rows::ExtensionRows;
-use super::link::{self, Begins, Link, text};
+use super::link::{self, Begins, Gap, Link, text};
 use super::primary::Primary;
 use super::readers::{self, Reader, Since};
 use super::schema::Database;
@@ -16,6 +18,8 @@ const WITHIN: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
 /// How long replication may take to catch up before anybody is kept waiting.
 pub(super) const CATCH_UP: Duration = Duration::from_secs(30);
+/// Clients are not paused while replication lags by more than this.
+const MAX_LAG: Duration = Duration::from_secs(1);
 
 /// All that can be ready before anybody is kept waiting.
 pub(super) struct Ready {
@@ -53,11 +57,14 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
         };
         let sequences = text(&pair.from, "list the sequences", SEQUENCES).await?;
         let pair = Pair { sequences, ..pair };
-        // The first mark shows that the subscription works; the second how quickly.
-        pair.pass_a_mark(CATCH_UP).await?;
-        pair.pass_a_mark(Duration::from_secs(1))
-            .await
-            .map_err(|why| format!("replication is too slow at the moment: {why}"))?;
+        if continuity::verify(to, &pair.to).await?.is_none() {
+            return Err(Gap::SubscriberFailedOver(name.clone()).to_string());
+        }
+        continuity::make_asynchronous(&pair.to).await?;
+        // The side that has the clients is complete by definition, and becomes the subscriber.
+        continuity::record_baseline(&pair.from, Commits::Synchronous).await?;
+        pair.catch_up().await?;
+        database_settings::copy(&pair.from, &pair.to).await?;
         // What is done again when clients wait: here it shows what would fail, before anything is made that had to be taken back.
         pair.has_no_prepared_transaction().await?;
         pair.carry_sequences().await?;
@@ -224,6 +231,23 @@ const SEQUENCES: &str = "SELECT string_agg(format('SELECT %L, last_value, is_cal
     OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension))";
 
 impl Pair {
+    /// Waits until a commit reaches the other side within [`MAX_LAG`].
+    async fn catch_up(&self) -> Result<(), String> {
+        let begun = tokio::time::Instant::now();
+        while begun.elapsed() < CATCH_UP {
+            let sent = tokio::time::Instant::now();
+            self.pass_a_mark(CATCH_UP).await?;
+            if sent.elapsed() <= MAX_LAG {
+                return Ok(());
+            }
+        }
+        Err(format!(
+            "replication lag in database \"{}\" stayed above {} s",
+            self.database.name,
+            MAX_LAG.as_secs()
+        ))
+    }
+
     pub async fn pass_a_mark(&self, within: Duration) -> Result<(), String> {
         pass_a_mark(&self.from, &self.to, &self.database, Mark::Turnover, within).await
     }
