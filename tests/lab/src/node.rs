@@ -155,7 +155,8 @@ impl Node {
         let variables = self
             .agent_env
             .iter()
-            .map(|(name, value)| format!("{name}={value}"));
+            .map(|(name, value)| format!("{name}={value}"))
+            .chain([format!("PGCTL_FAILPOINTS={}", self.host.dir().display())]);
         let words: Vec<String> = variables
             .chain([agent, "--config".into(), config].map(|word| word.display().to_string()))
             .collect();
@@ -203,6 +204,30 @@ impl Node {
             .with_context(|| format!("the agent of {} was not started", self.name()))?;
         agent.signal(signal)?;
         Ok(at)
+    }
+
+    /// Makes the agent die by SIGKILL when it next reaches the failpoint `name`. Only debug builds have failpoints.
+    ///
+    /// # Errors
+    /// The node's directory cannot be written.
+    pub fn arm_failpoint(&self, name: &str) -> Result<()> {
+        Ok(fs::write(self.host.dir().join(name), "")?)
+    }
+
+    /// Waits until the agent has died at the armed failpoint `name`.
+    ///
+    /// # Errors
+    /// It has not reached the failpoint within [`crate::DEADLINE`].
+    pub async fn wait_for_failpoint(&self, name: &str) -> Result<()> {
+        wait_until(&format!("the agent dies at {name}"), crate::DEADLINE, || async {
+            ensure!(
+                !self.host.dir().join(name).exists() && self.agent_pid().is_none(),
+                "{}",
+                self.log_tail(10)
+            );
+            Ok(())
+        })
+        .await
     }
 
     /// The guard's process id; `None` if none runs.

@@ -7,11 +7,9 @@ use crate::upgrade_rig::{
 };
 use anyhow::{Context, Result, ensure};
 use lab::{History, Lab, Mono, binaries, sql, verify, wait_until};
-use nix::sys::signal::Signal;
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
 /// Things that logical replication does not carry by itself, or not as they are.
 const SCHEMA: &str = "
@@ -110,22 +108,12 @@ async fn clients_go_to_the_new_version_and_back_and_nothing_is_lost() -> Result<
     );
     sql::query(first, "INSERT INTO shop.orders (item) VALUES ('on the old side')").await?;
     sql::query(first, NO_READER).await?;
-    let has_a_way_back = whoever_is_killed_one_side_serves(&mut scene, &olds, &news).await?;
-    let first = writable(&[olds.clone(), news.clone()].concat()).await?;
-    if has_a_way_back {
-        // The side that does not serve may still be about to replace the node that was killed.
-        let both = || async { scene.cluster.pgctl_ok(&["upgrade", "compare"]).await };
-        let compared = wait_until("both clusters can be compared", RECOVERY, both).await?;
-        ensure!(
-            compared.contains("postgres: shop.orders, ") && !compared.contains("DIFFERS"),
-            "{compared}"
-        );
-    }
-    let content = sql::query(first, CONTENT).await?;
+    agent_dies_in_a_cutover(&mut scene, "cutover-clients-closed", "following", &olds).await?;
+    let compared = scene.cluster.pgctl_ok(&["upgrade", "compare"]).await?;
+    ensure!(compared.contains("postgres: shop.orders, "), "{compared}");
+    let content = sql::query(writable(&olds).await?, CONTENT).await?;
 
-    sql::query(first, NO_READER).await?;
-    let told = led(&scene, "cutover", "switched").await?;
-    eprintln!("there again: {told}");
+    agent_dies_in_a_cutover(&mut scene, "cutover-recorded", "switched", &news).await?;
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
     let last = writable(&[olds.clone(), news.clone()].concat()).await?;
     ensure!(
@@ -133,7 +121,6 @@ async fn clients_go_to_the_new_version_and_back_and_nothing_is_lost() -> Result<
         "the two sides differ"
     );
     scene.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
-    sql::query(last, NO_READER).await?;
     let left = "SELECT 'slot', slot_name::text FROM pg_replication_slots WHERE slot_type = 'logical'
         UNION ALL SELECT 'publication', pubname FROM pg_publication
         UNION ALL SELECT 'event trigger', evtname FROM pg_event_trigger
@@ -297,70 +284,38 @@ async fn both_fail_over_and_the_copy_begins_anew(
     until_phase(scene, "copying").await?;
     scene.cluster.node_mut(&primary).start().await?;
     until_phase(scene, "following").await?;
-    let both = || async { scene.cluster.pgctl_ok(&["upgrade", "compare"]).await };
-    let compared = wait_until("both clusters can be compared", RECOVERY, both).await?;
-    ensure!(!compared.contains("DIFFERS"), "{compared}");
+    scene.cluster.pgctl_ok(&["upgrade", "compare"]).await?;
     writable(olds).await
 }
 
-/// The primary's agent dies in the middle of a cutover, and with it the one of the new cluster that it has started. If clients were there
-/// already, that one fails over, and may do so before its standby has the slot of the way back: false.
-async fn whoever_is_killed_one_side_serves(
+/// The primary's agent dies at `failpoint`, and with it the new cluster's agent on that node. After their restart the
+/// upgrade must settle in `phase`, with only one of `serving` accepting writes.
+async fn agent_dies_in_a_cutover(
     scene: &mut Scene,
-    olds: &[SocketAddr],
-    news: &[SocketAddr],
-) -> Result<bool> {
-    let rounds = std::env::var("PGCTL_TEST_ROUNDS")
-        .ok()
-        .and_then(|rounds| rounds.parse().ok());
-    for round in 0..rounds.unwrap_or(2_u64) {
-        let primary = scene.cluster.wait_for_primary(RECOVERY).await?;
-        // A standby that has taken over seconds after it was dropped may have had its copy still.
-        sql::query(scene.cluster.node(&primary).pg_address()?, NO_READER).await?;
-        let order = ["upgrade", "cutover", "--yes"];
-        let killing = async {
-            // Preparing takes longer than the cutover itself: most of these moments lie in it.
-            tokio::time::sleep(Duration::from_millis(300 + round * 230 % 1_100)).await;
-            scene.cluster.node(&primary).signal_agent(Signal::SIGKILL)
-        };
-        let (_, killed) = tokio::join!(
-            tokio::time::timeout(Duration::from_secs(3), scene.cluster.pgctl(&order)),
-            killing
-        );
-        killed?;
-        scene.cluster.node_mut(&primary).start().await?;
-        let settled = wait_until("one side serves and the other follows", RECOVERY, || async {
-            let upgrade = &status(scene).await?["upgrade"];
-            let calm = upgrade["phase"] == "following" || upgrade["phase"] == "switched";
-            ensure!(calm && upgrade["order"] == "", "{upgrade}");
-            let side = writable(&[olds, news].concat()).await?;
-            ensure!(
-                news.contains(&side) == (upgrade["phase"] == "switched"),
-                "{side} takes writes: {upgrade}"
-            );
-            Ok(upgrade["phase"].to_string())
-        });
-        let phase = settled.await.with_context(|| logs(scene))?;
-        eprintln!("round {round}: {phase}");
-        if phase.contains("switched") && !led_back(scene).await? {
-            return Ok(false);
-        }
+    failpoint: &str,
+    phase: &str,
+    serving: &[SocketAddr],
+) -> Result<()> {
+    let cluster = &mut scene.cluster;
+    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.node(&primary).arm_failpoint(failpoint)?;
+    tokio::select! {
+        reached = cluster.node(&primary).wait_for_failpoint(failpoint) => reached?,
+        _ = cluster.pgctl(&["upgrade", "cutover", "--yes"]) => cluster.node(&primary).wait_for_failpoint(failpoint).await?,
     }
-    Ok(true)
-}
-
-/// False where the agents say that it cannot be.
-async fn led_back(scene: &Scene) -> Result<bool> {
-    wait_until("clients are led back, or cannot be", RECOVERY, || async {
-        if status(scene).await?["upgrade"]["phase"] == "following" {
-            return Ok(true);
-        }
-        let answer = scene.cluster.pgctl(&["upgrade", "rollback", "--yes"]).await?;
-        let why = String::from_utf8_lossy(&answer.stderr).into_owned();
-        ensure!(why.contains("there is no way back any more"), "{why}");
-        Ok(false)
-    })
-    .await
+    cluster.node_mut(&primary).start().await?;
+    let olds = cluster.pg_addresses();
+    let all = [new_servers(&olds), olds].concat();
+    let settled = wait_until("one side serves and the other follows", RECOVERY, || async {
+        let server = writable(&all).await?;
+        let streams = "SELECT active FROM pg_replication_slots WHERE slot_name LIKE 'upgrade%'";
+        ensure!(serving.contains(&server), "{server} accepts writes");
+        ensure!(phase == "switched" || sql::value(server, streams).await? == "t");
+        let upgrade = &status(scene).await?["upgrade"];
+        ensure!(upgrade["phase"] == phase && upgrade["order"] == "", "{upgrade}");
+        Ok(())
+    });
+    settled.await.with_context(|| logs(scene))
 }
 
 /// How often a row was acknowledged by the other side than the one that was sent before it. What is sent to a side after clients have

@@ -31,12 +31,9 @@ async fn shown(scene: &Scene, setting: &str) -> Result<Vec<String>> {
 }
 
 async fn all_have(scene: &Scene, setting: &str, value: &str) -> Result<()> {
-    wait_until("every server has the setting", RECOVERY, || async {
-        let values = shown(scene, setting).await?;
-        ensure!(values.iter().all(|it| it == value), "{setting}: {values:?}");
-        Ok(())
-    })
-    .await
+    let values = shown(scene, setting).await?;
+    ensure!(values.iter().all(|it| it == value), "{setting}: {values:?}");
+    Ok(())
 }
 
 async fn settings_reach_every_server(scene: &Scene) -> Result<()> {
@@ -84,15 +81,11 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     // A standby needs as many as its primary: the order is the product's affair.
     let set = ["config", "set", "postgres.max_prepared_transactions=7"];
     cluster.pgctl_ok(&set).await?;
-    wait_until("every node waits for a restart", RECOVERY, || async {
-        let list = cluster.pgctl_ok(&["list"]).await?;
-        let waiting = list
-            .matches("restart pending for max_prepared_transactions")
-            .count();
-        ensure!(waiting == nodes, "{list}");
-        Ok(())
-    })
-    .await?;
+    let list = cluster.pgctl_ok(&["list"]).await?;
+    let waiting = list
+        .matches("restart pending for max_prepared_transactions")
+        .count();
+    ensure!(waiting == nodes, "{list}");
     cluster.wait_all_in_sync(RECOVERY).await?;
     cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
     all_have(scene, "max_prepared_transactions", "7").await?;
@@ -104,15 +97,11 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     cluster
         .pgctl_ok(&["config", "unset", "postgres.max_prepared_transactions"])
         .await?;
-    wait_until("the primary waits for a restart", RECOVERY, || async {
-        let list = cluster.pgctl_ok(&["list"]).await?;
-        ensure!(
-            list.contains("restart pending for max_prepared_transactions"),
-            "{list}"
-        );
-        Ok(())
-    })
-    .await?;
+    let list = cluster.pgctl_ok(&["list"]).await?;
+    ensure!(
+        list.contains("restart pending for max_prepared_transactions"),
+        "{list}"
+    );
     let later = ["restart", "--pending", "--yes", "--at", "2099-01-10 02:00+01"];
     cluster.pgctl_ok(&later).await?;
     let status = cluster.pgctl_ok(&["status"]).await?;
@@ -127,13 +116,8 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", "postgres.max_prepared_transactions=9"])
         .await?;
-    // Only those that say so by then are restarted.
-    wait_until("every node waits for a restart", RECOVERY, || async {
-        let list = cluster.pgctl_ok(&["list"]).await?;
-        ensure!(list.matches("restart pending").count() == nodes, "{list}");
-        Ok(())
-    })
-    .await?;
+    let list = cluster.pgctl_ok(&["list"]).await?;
+    ensure!(list.matches("restart pending").count() == nodes, "{list}");
     cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
     all_have(scene, "max_prepared_transactions", "9").await?;
     cluster
@@ -143,15 +127,11 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     cluster
         .pgctl_ok(&["restart", &primary, "--in-place", "--yes"])
         .await?;
-    wait_until("the standbys wait for a restart", RECOVERY, || async {
-        let list = cluster.pgctl_ok(&["list"]).await?;
-        let waiting = list
-            .matches("restart pending for max_prepared_transactions")
-            .count();
-        ensure!(waiting == nodes - 1, "{list}");
-        Ok(())
-    })
-    .await?;
+    let list = cluster.pgctl_ok(&["list"]).await?;
+    let waiting = list
+        .matches("restart pending for max_prepared_transactions")
+        .count();
+    ensure!(waiting == nodes - 1, "{list}");
     cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
     all_have(scene, "max_prepared_transactions", "0").await
 }
@@ -167,12 +147,8 @@ async fn a_server_that_does_not_start_with_its_settings_gets_the_old_ones(scene:
     // PostgreSQL takes the value, and finds only when it starts that the machine has none.
     let set = ["config", "set", "postgres.huge_pages=on"];
     cluster.pgctl_ok(&set).await?;
-    wait_until("the standby waits for a restart", RECOVERY, || async {
-        let list = cluster.pgctl_ok(&["list"]).await?;
-        ensure!(list.contains("restart pending for huge_pages"), "{list}");
-        Ok(())
-    })
-    .await?;
+    let list = cluster.pgctl_ok(&["list"]).await?;
+    ensure!(list.contains("restart pending for huge_pages"), "{list}");
     let restarted = cluster.pgctl(&["restart", standby, "--yes"]).await?;
     let said = String::from_utf8_lossy(&restarted.stderr).into_owned();
     ensure!(
@@ -182,12 +158,9 @@ async fn a_server_that_does_not_start_with_its_settings_gets_the_old_ones(scene:
     cluster.wait_all_in_sync(RECOVERY).await?;
     let unset = ["config", "unset", "postgres.huge_pages"];
     cluster.pgctl_ok(&unset).await?;
-    wait_until("nothing is held back any more", RECOVERY, || async {
-        let list = cluster.pgctl_ok(&["list"]).await?;
-        ensure!(!list.contains("huge_pages"), "{list}");
-        Ok(())
-    })
-    .await
+    let list = cluster.pgctl_ok(&["list"]).await?;
+    ensure!(!list.contains("huge_pages"), "{list}");
+    Ok(())
 }
 
 async fn nodes_do_what_they_are_for(scene: &Scene) -> Result<()> {
@@ -213,12 +186,8 @@ async fn nodes_do_what_they_are_for(scene: &Scene) -> Result<()> {
     .await?;
     // Late by design, and well.
     cluster.pgctl_ok(&["member", "tag", far, "delay=1h"]).await?;
-    wait_until("the delay is in force", RECOVERY, || async {
-        let delay = lab::sql::value(cluster.node(far).pg_address()?, "SHOW recovery_min_apply_delay");
-        ensure!(delay.await? == "1h", "not yet");
-        Ok(())
-    })
-    .await?;
+    let delay = lab::sql::value(cluster.node(far).pg_address()?, "SHOW recovery_min_apply_delay");
+    ensure!(delay.await? == "1h", "not yet");
     let refused = cluster
         .pgctl(&["member", "tag", near, &format!("replicatefrom={far}")])
         .await?;

@@ -214,17 +214,12 @@ async fn files_are_copied_and_replication_goes_on_from_the_exact_point() -> Resu
 
     let left = "BEGIN; INSERT INTO goods VALUES (-1, 'x'); PREPARE TRANSACTION 'left over'";
     sql::query(first, left).await?;
-    // Before the new cluster's standby is in sync, that is what a cutover is refused for.
-    wait_until("the cutover is refused for the transaction", RECOVERY, || async {
-        let refused = scene.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
-        let why = String::from_utf8_lossy(&refused.stderr);
-        ensure!(
-            !refused.status.success() && why.contains("nothing was begun") && why.contains("left over"),
-            "{refused:?}"
-        );
-        Ok(())
-    })
-    .await?;
+    let refused = scene.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
+    let why = String::from_utf8_lossy(&refused.stderr);
+    ensure!(
+        !refused.status.success() && why.contains("nothing was begun") && why.contains("left over"),
+        "{refused:?}"
+    );
     sql::query(first, "ROLLBACK PREPARED 'left over'").await?;
 
     let told = led(&scene, "cutover", "switched").await?;

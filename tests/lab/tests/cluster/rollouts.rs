@@ -400,62 +400,43 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollout_ends_in_the_same_schema_however_often_the_agent_of_the_primary_is_killed() -> Result<()> {
     let lab = Lab::new()?;
-    let mut stage = Stage::set_for_failovers(&lab, "agents", &["straight", "broken"], CHANGE).await?;
+    let mut stage = Stage::of(
+        Cluster::builder(&lab, "agents").timing("wan"),
+        &["straight", "broken"],
+        CHANGE,
+    )
+    .await?;
     for database in ["straight", "broken"] {
-        // The longer it runs, the more often it is killed, and the longer it runs.
         let server = stage.scene.cluster.node(&stage.scene.first).pg_address()?;
         let client = connect(server, OWNER, database).await?;
         client.batch_execute("DELETE FROM orders WHERE id > 1500").await?;
     }
     stage.apply("straight", &[]).await?;
     let straight = stage.until("done").await?;
+    let cluster = &stage.scene.cluster;
+    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    let mut failpoint = "rollout-step-executed";
+    cluster.node(&primary).arm_failpoint(failpoint)?;
     stage.apply("broken", &["--detach", "--batch-ms", "100"]).await?;
-    let mut kills = 0_u32;
-    let begun = std::time::Instant::now();
-    // Between any two records, and in the middle of any statement: wherever it happens to be.
-    let broken = loop {
-        ensure!(
-            begun.elapsed() < 4 * RECOVERY,
-            "the rollout does not come to its end"
-        );
-        let status = stage.status().await?;
-        if status["rollout"]["phase"] == "done" {
-            break status;
-        }
-        ensure!(status["rollout"]["phase"] == "running", "{status}");
-        let Ok(primary) = stage.scene.cluster.primary().await else {
-            continue;
-        };
-        stage
-            .scene
-            .cluster
-            .node(&primary)
-            .signal_agent(nix::sys::signal::Signal::SIGKILL)?;
-        kills += 1;
-        // Long enough for the lease to run out every other time.
+    // Twice per step: before and after the step is recorded as done.
+    for next in ["rollout-step-recorded", "rollout-step-executed"].repeat(3) {
         let node = stage.scene.cluster.node_mut(&primary);
-        if kills.is_multiple_of(2) {
-            tokio::time::sleep(std::time::Duration::from_millis(900)).await;
-        }
-        wait_until("the agent is gone", RECOVERY, || async {
-            ensure!(node.agent_pid().is_none(), "it is there");
-            Ok(())
-        })
-        .await?;
+        node.wait_for_failpoint(failpoint).await?;
+        failpoint = next;
+        node.arm_failpoint(failpoint)?;
         node.start().await?;
-        // Some steps have to get through for the next kill to meet another.
-        tokio::time::sleep(std::time::Duration::from_millis(400 * u64::from(kills))).await;
-    };
-    ensure!(
-        kills > 1,
-        "only {kills} agents were killed: this run shows nothing"
-    );
+    }
+    let node = stage.scene.cluster.node_mut(&primary);
+    node.wait_for_failpoint(failpoint).await?;
+    // The last time, another node takes over.
+    stage.scene.cluster.wait_for_primary(RECOVERY).await?;
+    stage.scene.cluster.start().await?;
+    let broken = stage.until("done").await?;
     stage.changed("broken").await?;
     ensure!(
         broken["rollout"]["fingerprint"] == straight["rollout"]["fingerprint"],
         "the schemas differ: {broken} and {straight}"
     );
-    println!("{kills} agents were killed on the way");
     stage.scene.end().await?;
     Ok(())
 }

@@ -124,3 +124,24 @@ pub async fn check(cluster: &Cluster, primary: &str, history: &History) -> Resul
     }
     Ok(())
 }
+
+/// Runs a command that must be refused with the error `id`.
+pub async fn refused(cluster: &Cluster, args: &[&str], id: &str) -> Result<()> {
+    let done = cluster.pgctl(&[args, &["-o", "json"]].concat()).await?;
+    let output = String::from_utf8_lossy(&done.stdout) + String::from_utf8_lossy(&done.stderr);
+    ensure!(
+        done.status.code() == Some(1) && output.contains(&format!("\"{id}\"")),
+        "expected {id}: {done:?}"
+    );
+    Ok(())
+}
+
+/// Waits until `query` returns `expected`.
+pub async fn until_value(server: SocketAddr, query: &str, expected: &str) -> Result<()> {
+    lab::wait_until(query, RECOVERY, || async {
+        let found = sql::value(server, query).await?;
+        ensure!(found == expected, "{found} instead of {expected}");
+        Ok(())
+    })
+    .await
+}

@@ -66,17 +66,16 @@ pub async fn until_phase(scene: &Scene, phase: &str) -> Result<()> {
     })
 }
 
-/// Orders a change of side until it comes off: on a busy machine clients may stay where they are, and standbys may not be back yet.
+/// Runs a cutover or rollback, which must reach `phase` at the first attempt.
 pub async fn led(scene: &Scene, order: &str, phase: &str) -> Result<String> {
-    let what = format!("the {order} has come off");
-    wait_until(&what, RECOVERY, || async {
-        let status = status(scene).await?;
-        if status["upgrade"]["phase"] == phase {
-            return Ok(status["upgrade"]["pause_ms"].to_string());
-        }
-        scene.cluster.pgctl_ok(&["upgrade", order, "--yes"]).await
-    })
-    .await
+    let output = scene
+        .cluster
+        .pgctl_ok(&["upgrade", order, "--yes"])
+        .await
+        .with_context(|| logs(scene))?;
+    let status = status(scene).await?;
+    ensure!(status["upgrade"]["phase"] == phase, "{status}");
+    Ok(output)
 }
 
 /// The programs of the oldest and of the newest version that is here.

@@ -4,7 +4,7 @@ use crate::archive::{archived_up_to_now, newest_segment, place};
 use crate::orders::events;
 use crate::rejoin::{diverge, the_table_is_nowhere};
 use crate::scene::{RECOVERY, Scene, check, written};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, sql, wait_until};
 use scripted_store::ScriptedStore;
 use serde_json::Value;
@@ -125,20 +125,6 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_hangs_does_not_hold_a_failover_up() -> Result<()> {
-    // The disk of a busy machine can hold one up as well, but not each of them.
-    let mut gaps = Vec::new();
-    for _ in 0..3 {
-        let gap = failover_beside_a_store_that_hangs().await?;
-        if gap < HELD_UP {
-            return Ok(());
-        }
-        gaps.push(gap);
-    }
-    bail!("clients waited for {gaps:?}")
-}
-
-/// How long clients waited.
-async fn failover_beside_a_store_that_hangs() -> Result<Duration> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
     // It takes every connection and never says a word.
@@ -158,7 +144,9 @@ async fn failover_beside_a_store_that_hangs() -> Result<Duration> {
     let history = written(scene.writer).await?;
     check(&scene.cluster, &second, &history).await?;
     drop(hung);
-    Ok(history.longest_gap(off).length())
+    let gap = history.longest_gap(off).length();
+    ensure!(gap < HELD_UP, "clients waited for {gap:?}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

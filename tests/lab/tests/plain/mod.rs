@@ -18,19 +18,23 @@ pub struct Plain {
 }
 
 impl Plain {
-    /// Made by initdb and started, on a host called `name`.
-    pub async fn new(lab: &Lab, name: &str) -> Result<Plain> {
-        let host = lab.host(name)?;
+    /// A running host called `name`, without a data directory.
+    pub async fn without_data(lab: &Lab, name: &str, bin_dir: PathBuf) -> Result<Plain> {
+        let mut host = lab.host(name)?;
         let address = SocketAddr::new(IpAddr::V4(host.ip()), lab.port_for(5432)?);
-        let bin_dir = binaries::newest_postgres()?;
-        let mut plain = Plain {
+        host.power_on().await?;
+        Ok(Plain {
             lab: lab.clone(),
             host,
             bin_dir,
             address,
             server: None,
-        };
-        plain.host.power_on().await?;
+        })
+    }
+
+    /// Made by initdb and started, on a host called `name`.
+    pub async fn new(lab: &Lab, name: &str) -> Result<Plain> {
+        let mut plain = Plain::without_data(lab, name, binaries::newest_postgres()?).await?;
         let data = plain.data().display().to_string();
         plain.run(
             "initdb",

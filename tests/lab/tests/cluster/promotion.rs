@@ -1,0 +1,148 @@
+//! A standby is promoted only with all WAL that it pledged, and an interrupted promotion leaves a node that starts.
+
+use crate::scene::{RECOVERY, Scene, until_value, with_goods};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, sql};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+const COUNT: &str = "SELECT count(*) FROM goods";
+
+/// Three nodes with 1,000 rows. n1 is the primary, and n2 its preferred successor.
+async fn preferring_n2(lab: &Lab, name: &str) -> Result<Cluster> {
+    let builder = Cluster::builder(lab, name).timing("default");
+    let mut cluster = builder.parameter("max_standby_streaming_delay", "-1").build()?;
+    assert_eq!(with_goods(&mut cluster).await?.0, "n1");
+    cluster
+        .pgctl_ok(&["member", "tag", "n2", "failover_priority=10"])
+        .await?;
+    until_value(cluster.node("n2").pg_address()?, COUNT, "1000").await?;
+    Ok(cluster)
+}
+
+async fn until_all_wal_is_received(cluster: &Cluster) -> Result<()> {
+    let received = "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn = pg_current_wal_flush_lsn()";
+    until_value(cluster.node("n1").pg_address()?, received, "2").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_cannot_replay_its_wal_is_not_promoted() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = preferring_n2(&lab, "damaged").await?;
+    let (primary, standby) = (cluster.node("n1"), cluster.node("n2"));
+    standby.sql("SELECT pg_wal_replay_pause()").await?;
+    // More WAL than recovery reads ahead, and then a fresh segment.
+    primary
+        .sql("CREATE TABLE filler AS SELECT generate_series(1, 30000); SELECT pg_switch_wal()")
+        .await?;
+    primary
+        .sql("INSERT INTO goods SELECT generate_series(1001, 2000)")
+        .await?;
+    let segment = sql::value(
+        primary.pg_address()?,
+        "SELECT pg_walfile_name(pg_current_wal_lsn())",
+    )
+    .await?;
+    until_all_wal_is_received(&cluster).await?;
+    let file = File::options()
+        .write(true)
+        .open(standby.data_dir()?.join("pg_wal").join(segment))?;
+    file.write_all_at(&[0xAB; 16], 20_000)?;
+
+    cluster.node_mut("n1").power_off()?;
+    assert_eq!(cluster.wait_all_in_sync(RECOVERY).await?, "n3");
+    assert_eq!(sql::value(cluster.node("n3").pg_address()?, COUNT).await?, "2000");
+    ensure!(cluster.pgctl_ok(&["events"]).await?.contains("wal-damaged"));
+    until_value(cluster.node("n2").pg_address()?, COUNT, "2000").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_query_that_blocks_replay_does_not_prevent_the_promotion() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = preferring_n2(&lab, "reader").await?;
+    let standby = cluster.node("n2").pg_address()?;
+    let (reader, connection) = sql::config(standby).connect(tokio_postgres::NoTls).await?;
+    tokio::spawn(connection);
+    reader.batch_execute("BEGIN; SELECT count(*) FROM goods").await?;
+    cluster
+        .node("n1")
+        .sql("ALTER TABLE goods ADD note text; INSERT INTO goods VALUES (1001)")
+        .await?;
+    until_all_wal_is_received(&cluster).await?;
+    cluster.node_mut("n1").power_off()?;
+    assert_eq!(cluster.wait_for_primary(RECOVERY).await?, "n2");
+    assert_eq!(sql::value(standby, COUNT).await?, "1001");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wal_that_ends_inside_a_record_is_not_mistaken_for_damage() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = preferring_n2(&lab, "partial").await?;
+    let (primary, standby) = (cluster.node("n1").pg_address()?, cluster.node("n2").pg_address()?);
+    let record = "SELECT pg_logical_emit_message(false, 'test', repeat('x', 200000000))";
+    tokio::spawn(sql::query(primary, record));
+    until_value(
+        standby,
+        "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 1000000",
+        "t",
+    )
+    .await?;
+    cluster.node_mut("n1").power_off()?;
+    let promoted = cluster.wait_all_in_sync(RECOVERY).await?;
+    assert_eq!(
+        sql::value(cluster.node(&promoted).pg_address()?, COUNT).await?,
+        "1000"
+    );
+    ensure!(!cluster.pgctl_ok(&["events"]).await?.contains("wal-damaged"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_loses_power_during_its_promotion_rejoins() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut scene = Scene::start(&lab, "interrupted", |cluster| cluster.timing("default")).await?;
+    for failpoint in ["promotion-timeline-reserved", "promotion-completed"] {
+        let cluster = &mut scene.cluster;
+        let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+        let target = cluster
+            .names()
+            .into_iter()
+            .find(|name| *name != primary)
+            .context("a standby")?;
+        cluster.node(&target).arm_failpoint(failpoint)?;
+        let switchover = ["switchover", "--to", &target, "--yes"];
+        tokio::select! {
+            reached = cluster.node(&target).wait_for_failpoint(failpoint) => reached?,
+            ended = cluster.pgctl(&switchover) => anyhow::bail!("the switchover ended first: {ended:?}"),
+        }
+        cluster.node_mut(&target).power_off()?;
+        cluster.wait_for_primary(RECOVERY).await?;
+        cluster.start().await?;
+    }
+    scene.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_logical_slot_that_was_just_dropped_does_not_return_on_the_next_primary() -> Result<()> {
+    const SLOTS: &str = "SELECT string_agg(slot_name, ',' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_type = 'logical'";
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "dropped")
+        .parameter("wal_level", "logical")
+        .build()?;
+    let (_, primary) = with_goods(&mut cluster).await?;
+    let standby = cluster.node("n2").pg_address()?;
+    sql::query(
+        primary,
+        "SELECT pg_create_logical_replication_slot(name, 'pgoutput') FROM unnest('{gone,kept}'::name[]) name",
+    )
+    .await?;
+    for name in ["n2", "n3"] {
+        until_value(cluster.node(name).pg_address()?, SLOTS, "gone,kept").await?;
+    }
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    sql::query(primary, "SELECT pg_drop_replication_slot('gone')").await?;
+    cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
+    assert_eq!(sql::value(standby, SLOTS).await?, "kept");
+    Ok(())
+}

@@ -1,0 +1,153 @@
+//! Two clusters with the same data never both accept writes, and writes move only with every commit.
+
+use crate::plain::Plain;
+use crate::scene::{RECOVERY, refused, until_value, with_goods};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
+use std::net::SocketAddr;
+
+const COUNT: &str = "SELECT count(*) FROM goods";
+const PROMOTE: [&str; 3] = ["site", "promote", "--yes"];
+
+fn server(cluster: &Cluster) -> SocketAddr {
+    cluster.pg_addresses()[0]
+}
+
+pub fn conninfo(cluster: &Cluster) -> String {
+    let server = server(cluster);
+    format!(
+        "host={} port={} user=site password=first sslmode=require",
+        server.ip(),
+        server.port()
+    )
+}
+
+/// A cluster of one node with 1,000 rows, and its standby cluster.
+pub async fn two_sites(
+    lab: &Lab,
+    shape: impl Fn(ClusterBuilder) -> ClusterBuilder,
+) -> Result<(Cluster, Cluster)> {
+    let build = |name| -> Result<Cluster> {
+        let mut cluster = shape(Cluster::builder(lab, name).data_nodes(1)).build()?;
+        let postgres = cluster
+            .node_mut("n1")
+            .config
+            .postgres
+            .as_mut()
+            .context("a data node")?;
+        postgres
+            .hba
+            .push("hostssl replication site all scram-sha-256".to_owned());
+        Ok(cluster)
+    };
+    let (mut east, mut west) = (build("east")?, build("west")?);
+    with_goods(&mut east).await?;
+    sql::query(
+        server(&east),
+        "CREATE ROLE site REPLICATION LOGIN PASSWORD 'first'",
+    )
+    .await?;
+    west.node_mut("n1").config.cluster.follows = conninfo(&east);
+    west.start().await?;
+    until_value(
+        server(&west),
+        "SELECT status FROM pg_stat_wal_receiver",
+        "streaming",
+    )
+    .await?;
+    Ok((east, west))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
+    let lab = Lab::new()?;
+    let (east, mut west) = two_sites(&lab, |cluster| cluster).await?;
+    let follow = ["site", "follow", &conninfo(&west), "--yes"];
+    west.node_mut("n1").power_off()?;
+    refused(&east, &follow, "other-site-not-ready").await?;
+    sql::query(server(&east), "INSERT INTO goods VALUES (1001)").await?;
+
+    east.pgctl_ok(&[&follow[..], &["--force"]].concat()).await?;
+    west.start().await?;
+    until_value(server(&west), COUNT, "1000").await?;
+    refused(&west, &PROMOTE, "site-lacks-wal").await?;
+
+    // The hint's remedy works.
+    east.pgctl_ok(&PROMOTE).await?;
+    until_value(server(&west), COUNT, "1001").await?;
+    east.pgctl_ok(&follow).await?;
+    west.pgctl_ok(&PROMOTE).await?;
+    sql::query(server(&west), "INSERT INTO goods VALUES (1002)").await?;
+    until_value(server(&east), COUNT, "1002").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broken_stream_does_not_allow_a_promotion_while_the_primary_answers() -> Result<()> {
+    let lab = Lab::new()?;
+    let (mut east, west) = two_sites(&lab, |cluster| cluster).await?;
+    let disconnect = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
+    // The WAL receiver skips a primary that looks read-only.
+    east.pgctl_ok(&["config", "set", "postgres.default_transaction_read_only=on"])
+        .await?;
+    sql::query(server(&east), disconnect).await?;
+    refused(&west, &PROMOTE, "other-site-serves").await?;
+
+    sql::query(
+        server(&east),
+        "BEGIN READ WRITE; ALTER ROLE site PASSWORD 'second'; COMMIT",
+    )
+    .await?;
+    refused(&west, &PROMOTE, "other-site-serves").await?;
+
+    east.node_mut("n1").power_off()?;
+    west.pgctl_ok(&PROMOTE).await?;
+    assert_eq!(sql::value(server(&west), COUNT).await?, "1000");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_does_not_bootstrap_from_the_standby_of_an_external_primary() -> Result<()> {
+    let lab = Lab::new()?;
+    let primary = Plain::new(&lab, "external").await?;
+    std::fs::write(
+        primary.data().join("pg_hba.conf"),
+        "host all,replication all all trust\n",
+    )?;
+    sql::query(primary.address, "SELECT pg_reload_conf()").await?;
+    let mut cluster = Cluster::builder(&lab, "alone").data_nodes(1).build()?;
+    let data = cluster.node("n1").data_dir()?.to_owned();
+    let source = format!(
+        "host={} port={} user=postgres",
+        primary.address.ip(),
+        primary.address.port()
+    );
+    primary.run(
+        "pg_basebackup",
+        &[
+            "-d",
+            &source,
+            "-RN",
+            "-c",
+            "fast",
+            "-D",
+            &data.display().to_string(),
+        ],
+    )?;
+    cluster.start().await?;
+    wait_until("the agent explains why it waits", RECOVERY, || async {
+        let explained = cluster.pgctl(&["explain", "-o", "json"]).await?;
+        ensure!(
+            String::from_utf8_lossy(&explained.stdout).contains("primary-is-a-member"),
+            "{explained:?}"
+        );
+        Ok(())
+    })
+    .await?;
+    ensure!(
+        !data.join("pgctl.conf").exists(),
+        "the agent has taken over the data directory"
+    );
+    // The operator declares that the copy is no longer a standby.
+    std::fs::remove_file(data.join("standby.signal"))?;
+    cluster.wait_for_primary(RECOVERY).await.map(drop)
+}

@@ -1,0 +1,196 @@
+//! Stock PostgreSQL follows every promotion when it restores from an archive that the operator manages.
+
+use crate::plain::Plain;
+use crate::scene::{RECOVERY, in_sync, until_value};
+use crate::site_safety::{conninfo, two_sites};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, ClusterBuilder, Lab, binaries, sql};
+use nix::sys::signal::Signal;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+const HISTORY_IS_ARCHIVED: &str = "SELECT rolconfig::text ~ ('/' || ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int || '}') \
+    FROM pg_roles WHERE rolname = 'pgctl_replication'";
+
+fn directory(lab: &Lab, name: &str) -> Result<PathBuf> {
+    let path = lab.dir().join(name);
+    lab.servers_run_as().make_dir(&path)?;
+    Ok(path)
+}
+
+/// Archives with the command from PostgreSQL's manual, which fails on a file that is in the archive already.
+fn with_cp(cluster: ClusterBuilder, archive: &Path) -> ClusterBuilder {
+    let command = format!("test ! -f {0}/%f && cp %p {0}/%f", archive.display());
+    cluster
+        .parameter("archive_mode", "on")
+        .parameter("archive_command", &command)
+}
+
+/// Inserts a row on the primary, and waits until the archiver has nothing left to do.
+async fn write_and_archive(cluster: &Cluster, id: u32) -> Result<SocketAddr> {
+    let server = cluster
+        .node(&cluster.wait_for_primary(RECOVERY).await?)
+        .pg_address()?;
+    sql::query(
+        server,
+        &format!("CREATE TABLE IF NOT EXISTS t (id int); INSERT INTO t VALUES ({id})"),
+    )
+    .await?;
+    sql::query(server, "SELECT pg_switch_wal()").await?;
+    until_value(
+        server,
+        "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'",
+        "0",
+    )
+    .await?;
+    Ok(server)
+}
+
+async fn base_backup(cluster: &Cluster) -> Result<Plain> {
+    let copy = Plain::without_data(cluster.lab(), "copy", binaries::newest_postgres()?).await?;
+    let primary = cluster
+        .node(&cluster.primary().await?)
+        .config
+        .postgres
+        .as_ref()
+        .context("a data node")?;
+    let source = format!(
+        "host={} port={} user=postgres",
+        primary.socket_dir.display(),
+        primary.listen.port()
+    );
+    copy.run(
+        "pg_basebackup",
+        &[
+            "-d",
+            &source,
+            "-c",
+            "fast",
+            "-N",
+            "-D",
+            &copy.data().display().to_string(),
+        ],
+    )?;
+    Ok(copy)
+}
+
+/// Recovers the copy with PostgreSQL's default target, and returns its rows.
+async fn recover(copy: &mut Plain, settings: &str) -> Result<String> {
+    fs::write(
+        copy.data().join("postgresql.conf"),
+        format!("max_wal_senders = 64\n{settings}"),
+    )?;
+    fs::write(copy.data().join("recovery.signal"), "")?;
+    copy.start().await?;
+    until_value(copy.address, "SELECT pg_is_in_recovery()", "f").await?;
+    sql::value(
+        copy.address,
+        "SELECT string_agg(id::text, ',' ORDER BY id) FROM t",
+    )
+    .await
+}
+
+fn cp_from(archive: &Path) -> String {
+    format!("restore_command = 'cp {}/%f %p'", archive.display())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> {
+    let lab = Lab::new()?;
+    // Debian's pgBackRest knows Debian's PostgreSQL.
+    let bin_dir = binaries::postgres_bin_dirs()?.remove(0);
+    let tool = format!(
+        "pgbackrest --no-config --stanza=main --log-level-file=off --repo1-path={0} --lock-path={0}/lock",
+        directory(&lab, "pgbackrest")?.display()
+    );
+    let mut cluster = Cluster::builder(&lab, "backrest")
+        .postgres(&bin_dir)
+        .timing("default")
+        .parameter("archive_mode", "on")
+        .parameter("archive_command", &format!("{tool} archive-push $PWD/%p"))
+        .build()?;
+    let (first, address) = in_sync(&mut cluster).await?;
+    let mut copy = Plain::without_data(&lab, "copy", bin_dir).await?;
+    let run = |args: String| {
+        copy.host.output(
+            lab.servers_run_as(),
+            Path::new("/bin/sh"),
+            &["-c", &format!("{tool} {args}")],
+        )
+    };
+    let source = format!(
+        "--pg1-path={0}/data --pg1-socket-path={0}/run --pg1-port={1}",
+        cluster.node(&first).host().dir().display(),
+        address.port()
+    );
+    run(format!("{source} stanza-create"))?;
+    write_and_archive(&cluster, 1).await?;
+    run(format!("{source} --start-fast --compress-type=none backup"))?;
+
+    cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+    write_and_archive(&cluster, 2).await?;
+    let second = cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.node_mut(&second).power_off()?;
+    let last = write_and_archive(&cluster, 3).await?;
+    until_value(last, HISTORY_IS_ARCHIVED, "t").await?;
+
+    run(format!("--pg1-path={} restore", copy.data().display()))?;
+    assert_eq!(recover(&mut copy, "").await?, "1,2,3");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gaps_that_an_earlier_release_left_are_repaired_without_blocking_the_archiver() -> Result<()> {
+    let lab = Lab::new()?;
+    let archive = directory(&lab, "wal")?;
+    let mut cluster = with_cp(
+        Cluster::builder(&lab, "gaps").data_nodes(2).witnesses(1),
+        &archive,
+    )
+    .build()?;
+    in_sync(&mut cluster).await?;
+    let mut copy = base_backup(&cluster).await?;
+    for id in [1, 2] {
+        cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+        let server = write_and_archive(&cluster, id).await?;
+        until_value(server, HISTORY_IS_ARCHIVED, "t").await?;
+        let failed = sql::value(server, "SELECT failed_count FROM pg_stat_archiver").await?;
+        ensure!(failed == "0", "a file was archived twice");
+    }
+
+    // As release 869b924 leaves it, except that ID 7 is in the archive, and the primary lacks the file for ID 6.
+    let name = cluster.primary().await?;
+    let primary = cluster.node_mut(&name);
+    primary.sql("ALTER ROLE pgctl_replication RESET ALL").await?;
+    for id in [2, 3, 4, 6, 8, 10, 11, 12] {
+        fs::remove_file(archive.join(format!("{id:08X}.history")))?;
+    }
+    fs::remove_file(primary.data_dir()?.join("pg_wal/00000006.history"))?;
+    primary.signal_agent(Signal::SIGTERM)?;
+    primary.start().await?;
+    until_value(
+        primary.pg_address()?,
+        "SELECT last_archived_wal FROM pg_stat_archiver",
+        "0000000C.history",
+    )
+    .await?;
+    write_and_archive(&cluster, 3).await?;
+    assert_eq!(recover(&mut copy, &cp_from(&archive)).await?, "1,2,3");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_follows_the_promotion_of_a_standby_cluster() -> Result<()> {
+    let lab = Lab::new()?;
+    let archive = directory(&lab, "wal")?;
+    let (east, west) = two_sites(&lab, |cluster| with_cp(cluster, &archive)).await?;
+    let mut copy = base_backup(&east).await?;
+    write_and_archive(&east, 1).await?;
+    east.pgctl_ok(&["site", "follow", &conninfo(&west), "--yes"])
+        .await?;
+    west.pgctl_ok(&["site", "promote", "--yes"]).await?;
+    write_and_archive(&west, 2).await?;
+    assert_eq!(recover(&mut copy, &cp_from(&archive)).await?, "1,2");
+    Ok(())
+}

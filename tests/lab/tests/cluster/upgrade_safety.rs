@@ -1,0 +1,205 @@
+//! Clients move between versions only to a cluster that has every acknowledged row and the same database settings.
+
+use crate::scene::{RECOVERY, Scene, refused, until_value};
+use crate::upgrade_rig::{before_an_upgrade, new_servers, start, two_versions, until_phase, writable};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, Node, processes, sql, wait_until};
+use nix::sys::signal::Signal;
+use std::net::SocketAddr;
+use std::path::Path;
+
+const COUNT: &str = "SELECT count(*) FROM goods";
+const TABLES: &str = "CREATE TABLE goods (id serial PRIMARY KEY, t text, amount int); ALTER TABLE lab_writes REPLICA IDENTITY FULL";
+const INSERT: &str = "INSERT INTO goods (t) SELECT 'same' FROM generate_series(1, 100)";
+
+/// Runs SQL over the Unix socket, which a cluster that rejects clients still accepts.
+fn locally(lab: &Lab, node: &Node, port: u16, query: &str) -> Result<String> {
+    let postgres = node.config.postgres.as_ref().context("a data node")?;
+    let conninfo = format!("host={} port={port} user=postgres", postgres.socket_dir.display());
+    let output = node.host().output(
+        lab.servers_run_as(),
+        &postgres.bin_dir.join("psql"),
+        &["-AtX", "-d", &conninfo, "-c", query],
+    )?;
+    Ok(output.trim().to_owned())
+}
+
+async fn until_locally(lab: &Lab, node: &Node, port: u16, query: &str, expected: &str) -> Result<()> {
+    wait_until(query, RECOVERY, || async {
+        let found = locally(lab, node, port, query)?;
+        ensure!(found == expected, "{found}");
+        Ok(())
+    })
+    .await
+}
+
+/// Fails the subscribing cluster over to a standby that lacks the 100 rows which `publisher` commits meanwhile.
+async fn subscriber_loses_rows(
+    cluster: &mut Cluster,
+    name: &str,
+    port: u16,
+    publisher: SocketAddr,
+) -> Result<()> {
+    let (lab, node) = (&cluster.lab().clone(), cluster.node(name));
+    let sender = locally(
+        lab,
+        node,
+        port,
+        "SELECT pid FROM pg_stat_replication WHERE sync_state = 'quorum'",
+    )?
+    .parse::<i32>()?;
+    let sender = node
+        .host()
+        .processes()
+        .into_iter()
+        .find(|process| process.inner_pid == sender);
+    processes::signal(sender.context("a WAL sender")?.pid, Signal::SIGSTOP)?;
+    sql::query(publisher, INSERT).await?;
+    let end = sql::value(publisher, "SELECT pg_current_wal_lsn()").await?;
+    let confirmed = format!(
+        "SELECT bool_and(confirmed_flush_lsn >= '{end}') FROM pg_replication_slots WHERE slot_type = 'logical'"
+    );
+    let blocked =
+        "SELECT count(*) FROM pg_stat_activity WHERE backend_type LIKE 'logical%' AND wait_event = 'SyncRep'";
+    wait_until(
+        "the subscriber confirms the rows or waits for its standby",
+        RECOVERY,
+        || async {
+            ensure!(
+                sql::value(publisher, &confirmed).await? == "t" || locally(lab, node, port, blocked)? == "1"
+            );
+            Ok(())
+        },
+    )
+    .await?;
+    cluster.node_mut(name).power_off()?;
+    let other = cluster
+        .data_nodes()
+        .find(|node| node.name() != name)
+        .context("a standby")?;
+    until_locally(lab, other, port, "SELECT pg_is_in_recovery()", "f").await?;
+    cluster.node_mut(name).start().await
+}
+
+/// The old primary is on n2, and the new one on n1.
+async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Scene, SocketAddr)> {
+    let scene = Scene::start(lab, "gap", |cluster| before_an_upgrade(cluster, old)).await?;
+    scene
+        .cluster
+        .pgctl_ok(&["switchover", "--to", "n2", "--yes"])
+        .await?;
+    let primary = scene.cluster.node("n2").pg_address()?;
+    sql::query(primary, TABLES).await?;
+    start(&scene, new, &[]).await?;
+    until_phase(&scene, "following").await?;
+    let agent = new_servers(&[scene.cluster.node("n1").peer_address()])[0].to_string();
+    wait_until("the new cluster's standby is synchronous", RECOVERY, || async {
+        let status: serde_json::Value = serde_json::from_str(
+            &scene
+                .cluster
+                .pgctl_ok(&["status", "-o", "json", "--endpoint", &agent])
+                .await?,
+        )?;
+        ensure!(
+            status["sync"]["required"] == 1 && status["sync"]["changing"] == false,
+            "{status}"
+        );
+        Ok(())
+    })
+    .await?;
+    Ok((scene, primary))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let (mut scene, primary) = following_across_nodes(&lab, old, new).await?;
+    // As under heavy load, or in an upgrade that an earlier release started.
+    locally(
+        &lab,
+        scene.cluster.node("n1"),
+        5433,
+        "ALTER SUBSCRIPTION pgctl_upgrade SET (synchronous_commit = off)",
+    )?;
+    subscriber_loses_rows(&mut scene.cluster, "n1", 5433, primary).await?;
+    until_locally(&lab, scene.cluster.node("n2"), 5433, COUNT, "100").await?;
+    until_phase(&scene, "following").await?;
+    scene.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
+    let serving = writable(&new_servers(&scene.cluster.pg_addresses())).await?;
+    assert_eq!(sql::value(serving, COUNT).await?, "100");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let (mut scene, _) = following_across_nodes(&lab, old, new).await?;
+    let olds = scene.cluster.pg_addresses();
+    scene.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
+    let primary = writable(&new_servers(&olds)).await?;
+    until_value(
+        primary,
+        "SELECT active FROM pg_replication_slots WHERE slot_type = 'logical'",
+        "t",
+    )
+    .await?;
+    let mode = "SELECT obj_description('pgctl_upgrade.mark'::regclass)::json ->> 'commits'";
+    until_locally(&lab, scene.cluster.node("n2"), 5432, mode, "synchronous").await?;
+    subscriber_loses_rows(&mut scene.cluster, "n2", 5432, primary).await?;
+    scene.cluster.pgctl_ok(&["upgrade", "rollback", "--yes"]).await?;
+    assert_eq!(sql::value(writable(&olds).await?, COUNT).await?, "100");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn database_settings_move_with_the_clients_and_compare_reads_whole_rows() -> Result<()> {
+    const SETTINGS: &str = "SELECT datname, datconnlimit, setrole::regrole::text, unnest(setconfig) \
+        FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase ORDER BY 1, 3, 4";
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let scene = Scene::start(&lab, "settings", |cluster| {
+        cluster
+            .postgres(old)
+            .data_nodes(1)
+            .parameter("wal_level", "logical")
+    })
+    .await?;
+    let (cluster, first) = (&scene.cluster, scene.cluster.node("n1").pg_address()?);
+    let second = new_servers(&[first])[0];
+    let before = r#"CREATE ROLE report; ALTER DATABASE "my app" SET timezone = 'Asia/Tokyo';
+        ALTER DATABASE "my app" SET default_transaction_read_only = on; ALTER DATABASE postgres SET work_mem = '5MB';
+        ALTER ROLE report IN DATABASE "my app" SET statement_timeout = '1s'"#;
+    for statement in [
+        TABLES,
+        INSERT,
+        r#"CREATE DATABASE "my app" CONNECTION LIMIT 20"#,
+        before,
+    ] {
+        sql::query(first, statement).await?;
+    }
+    start(&scene, new, &[]).await?;
+    until_phase(&scene, "following").await?;
+    let on_port = |port, query| locally(&lab, cluster.node("n1"), port, query);
+    assert_eq!(on_port(5433, SETTINGS)?, on_port(5432, SETTINGS)?);
+
+    let during = r#"ALTER DATABASE "my app" SET search_path = "$user", "a, ""b", public; ALTER DATABASE postgres RESET work_mem;
+        ALTER ROLE report IN DATABASE postgres SET search_path = ''; ALTER DATABASE "my app" SET app.rule = 'a=b, it''s'"#;
+    let after =
+        r#"ALTER DATABASE "my app" CONNECTION LIMIT 7; ALTER DATABASE "my app" SET datestyle = ISO, DMY"#;
+    for (from, to, change, command) in [
+        (first, second, during, "cutover"),
+        (second, first, after, "rollback"),
+    ] {
+        sql::query(from, change).await?;
+        let expected = sql::query(from, SETTINGS).await?;
+        cluster.pgctl_ok(&["upgrade", command, "--yes"]).await?;
+        assert_eq!(sql::query(to, SETTINGS).await?, expected);
+    }
+
+    scene.writer.stop().await;
+    cluster.pgctl_ok(&["upgrade", "compare"]).await?;
+    on_port(5433, "UPDATE goods SET amount = 1 WHERE id = 1")?;
+    refused(cluster, &["upgrade", "compare"], "sides-differ").await
+}

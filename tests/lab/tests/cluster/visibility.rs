@@ -1,0 +1,83 @@
+//! A command returns only when the next command sees its effect, at any agent. These tests must not wait or retry.
+
+use crate::scene::{in_sync, refused};
+use anyhow::Result;
+use lab::{Cluster, Lab, sql};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use std::io::Write;
+
+const RESTART: [&str; 3] = ["restart", "--pending", "--yes"];
+
+async fn every_agent_reports(cluster: &Cluster, pointer: &str, expected: Value) -> Result<()> {
+    for node in cluster.nodes() {
+        let endpoint = node.peer_address().to_string();
+        let status: Value = serde_json::from_str(
+            &cluster
+                .pgctl_ok(&["status", "-o", "json", "--endpoint", &endpoint])
+                .await?,
+        )?;
+        assert_eq!(status.pointer(pointer), Some(&expected), "{pointer}: {status}");
+    }
+    Ok(())
+}
+
+async fn every_server_has(cluster: &Cluster, setting: &str, expected: &str) -> Result<()> {
+    for server in cluster.pg_addresses() {
+        assert_eq!(
+            sql::value(server, &format!("SHOW {setting}")).await?,
+            expected,
+            "{server}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_needs_no_wait_between_commands() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "script").build()?;
+    in_sync(&mut cluster).await?;
+    cluster
+        .pgctl_ok(&["config", "set", "postgres.work_mem=7MB"])
+        .await?;
+    every_server_has(&cluster, "work_mem", "7MB").await?;
+
+    cluster
+        .pgctl_ok(&["config", "set", "postgres.wal_buffers=2MB"])
+        .await?;
+    every_agent_reports(&cluster, "/members/2/pending_restart", json!(["wal_buffers"])).await?;
+    cluster.pgctl_ok(&RESTART).await?;
+    every_server_has(&cluster, "wal_buffers", "2MB").await?;
+
+    for target in ["n1", "n2", "n1"] {
+        cluster.pgctl_ok(&["switchover", "--to", target, "--yes"]).await?;
+        every_agent_reports(&cluster, "/writable", json!(true)).await?;
+        assert_eq!(cluster.primary().await?, target);
+    }
+
+    let file = cluster.node("n2").data_dir()?.join("postgresql.auto.conf");
+    writeln!(
+        std::fs::File::options().append(true).open(file)?,
+        "max_files_per_process = 900"
+    )?;
+    cluster.pgctl_ok(&["reload", "n2"]).await?;
+    every_agent_reports(
+        &cluster,
+        "/members/1/pending_restart",
+        json!(["max_files_per_process"]),
+    )
+    .await?;
+
+    // A server whose agent is down keeps running with the old value.
+    cluster.node("n3").signal_agent(Signal::SIGKILL)?;
+    cluster
+        .pgctl_ok(&["config", "set", "postgres.wal_buffers=3MB"])
+        .await?;
+    refused(
+        &cluster,
+        &[&RESTART[..], &["n3"]].concat(),
+        "settings-not-applied",
+    )
+    .await
+}
