@@ -10,6 +10,7 @@ mod context;
 mod failure;
 mod new_file;
 mod output;
+mod pg_tools;
 mod proof;
 mod repositories;
 mod server;

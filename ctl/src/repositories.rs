@@ -2,6 +2,7 @@
 
 use crate::failure::Failure;
 use crate::output::plain;
+use crate::pg_tools::PostgresSection;
 use repository::{Catalogue, Line, Repository, RepositoryConfig, readable_backups};
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -33,6 +34,8 @@ pub struct Which {
 struct NodeFile {
     archive: Option<ArchiveSection>,
     cluster: Option<ClusterSection>,
+    #[serde(default)]
+    postgres: PostgresSection,
 }
 
 #[derive(Deserialize)]
@@ -70,6 +73,27 @@ impl Opened {
 }
 
 impl Which {
+    fn parse(&self) -> Result<NodeFile, Failure> {
+        let shown = self.config.display();
+        let text = std::fs::read_to_string(&self.config).map_err(|error| {
+            let hint = match error.kind() {
+                std::io::ErrorKind::PermissionDenied => "run pgctl with sudo, or name a file with --config",
+                _ => "name a file with --config",
+            };
+            Failure::usage(format!("{shown} cannot be read ({error}): {hint}"))
+        })?;
+        toml::from_str(&text)
+            .map_err(|error| Failure::usage(format!("{shown} cannot be read: {}", error.message())))
+    }
+
+    /// The file's `[postgres]` section, or the defaults if there is none.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn postgres(&self) -> Result<PostgresSection, Failure> {
+        Ok(self.parse()?.postgres)
+    }
+
     /// The repository's configuration, and the cluster's name where the file has it.
     ///
     /// # Errors
@@ -92,13 +116,7 @@ impl Which {
     /// The file cannot be read, or has none of that name.
     pub fn read_each(&self) -> Result<(Vec<RepositoryConfig>, Option<String>), Failure> {
         let shown = self.config.display();
-        let text = std::fs::read_to_string(&self.config).map_err(|error| {
-            Failure::usage(format!(
-                "{shown} cannot be read ({error}): name a file with --config"
-            ))
-        })?;
-        let file: NodeFile = toml::from_str(&text)
-            .map_err(|error| Failure::usage(format!("{shown} cannot be read: {}", error.message())))?;
+        let file = self.parse()?;
         let mut repositories = file
             .archive
             .map(|archive| archive.repositories)
@@ -111,6 +129,9 @@ impl Which {
                 let message = format!("{shown} has no repository {name}; it has: {listed}");
                 return Err(Failure::usage(message));
             }
+        }
+        for repository in &mut repositories {
+            repository.inherit_permissions = nix::unistd::Uid::effective().is_root();
         }
         let cluster = self.cluster.clone().or(file.cluster.map(|cluster| cluster.name));
         Ok((repositories, cluster))

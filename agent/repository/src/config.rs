@@ -41,6 +41,10 @@ pub struct RepositoryConfig {
     /// What `pgctl backup expire` keeps; without it nothing is ever deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Policy>,
+    /// Not a configuration key. In a directory, new files get the owner and mode of the existing ones. `pgctl` sets this
+    /// when root runs it, because the agent may have another account or umask.
+    #[serde(skip)]
+    pub inherit_permissions: bool,
 }
 
 /// Where a repository is.
@@ -72,6 +76,7 @@ impl RepositoryConfig {
             key_variable: None,
             key_command: Vec::new(),
             retention: None,
+            inherit_permissions: false,
         }
     }
 

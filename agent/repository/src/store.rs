@@ -4,6 +4,7 @@ use crate::cloud;
 use crate::config::{Place, RepositoryConfig};
 use crate::error::Error;
 use crate::patience::{Impatient, Patience, look_at};
+use crate::permissions::Inherited;
 use bytes::Bytes;
 use futures::StreamExt;
 use object_store::local::LocalFileSystem;
@@ -67,6 +68,8 @@ pub(crate) struct Store {
     remote: bool,
     /// Where a call keeps a thread until it is answered: in a directory.
     patience: Option<Patience>,
+    /// See [`RepositoryConfig::inherit_permissions`].
+    inherited: Option<Arc<Inherited>>,
 }
 
 impl Store {
@@ -85,6 +88,9 @@ impl Store {
                     looked.map_err(|why| impatient(&config.name, "open", path.display(), why, DEADLINE))?;
                 let mut store = Store::over(&config.name, Arc::new(opened.map_err(wrong)?));
                 store.patience = Some(Patience::new());
+                if config.inherit_permissions {
+                    store.inherited = Inherited::of(path).ok().map(Arc::new);
+                }
                 Ok(store)
             }
             remote => {
@@ -108,6 +114,7 @@ impl Store {
             deadline: DEADLINE,
             remote: false,
             patience: None,
+            inherited: None,
         }
     }
 
@@ -198,11 +205,16 @@ impl Store {
         let (writer, path) = (Arc::clone(&self.writer), Path::from(key));
         let bytes = u64::try_from(object.len()).unwrap_or(u64::MAX);
         let deadline = self.deadline + Duration::from_secs(bytes / SLOWEST);
+        let inherited = self.inherited.clone();
         let put = async move {
-            writer
+            let written = writer
                 .put_opts(&path, in_pieces(&object), PutOptions::from(mode))
-                .await
-                .map(drop)
+                .await;
+            if let Some(inherited) = inherited {
+                // A failed write may have created directories too. Errors are ignored: some file systems have no owners.
+                let _ = tokio::task::spawn_blocking(move || inherited.apply(path.as_ref())).await;
+            }
+            written.map(drop)
         };
         self.within_time(deadline, action, key, put).await
     }

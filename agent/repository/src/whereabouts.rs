@@ -290,7 +290,7 @@ struct Seen {
 }
 
 /// Whether the server stops at that record; `None` if it says nothing of the target.
-fn is_reached(target: &Target, at: Lsn, record: &[u8]) -> Option<bool> {
+pub(crate) fn is_reached(target: &Target, at: Lsn, record: &[u8]) -> Option<bool> {
     let (manager, info) = kind(record)?;
     let transaction = (manager == TRANSACTIONS).then_some(info & WITHOUT_FLAG);
     match target {

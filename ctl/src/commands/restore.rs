@@ -1,6 +1,9 @@
 //! `pgctl restore`: from a repository to a data directory, without any agent; or the whole cluster in place.
 
+mod account;
+mod handover;
 mod in_place;
+mod recovery_config;
 mod scratch;
 mod table;
 mod tablespaces;
@@ -10,30 +13,22 @@ use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 use crate::repositories::{Opened, Which, refused};
 use crate::wall_time::utc;
+use account::Account;
 use agent_core::pg::{Lsn, TimelineId};
 use clap::{ArgGroup, ValueEnum};
 use repository::{
-    Catalogue, Forecast, Inventory, Placed, Plan, RecoveryOrder, Remap, Tablespace, Target, Wish, chain,
-    inventory, nothing_later, pace, parse_time_exactly, plan_by_wal, restore_into, restore_over, sizes,
+    Catalogue, Forecast, Inventory, Placed, Plan, Remap, Tablespace, Target, Wish, chain, inventory,
+    nothing_later, pace, parse_time_exactly, plan_by_wal, restore_into, restore_over, sizes,
 };
 use serde::Serialize;
-use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What a restored server must not have of the one that was copied.
-const LEFT_OUT: [&str; 4] = [
-    "standby.signal",
-    "recovery.signal",
-    "postmaster.pid",
-    "pgctl.pass",
-];
-const ORDER: &str = "pgctl.recovery.json";
-
 /// Restores a backup into an empty directory, or the whole cluster in place, to a point in time
 ///
-/// With --into it reads the repository itself: no agent is needed, and none is asked. Run it as the user that will run the
-/// server. Nothing is overwritten, unless --delta says so, and the restored server archives nothing and follows nobody. At the
+/// With --into it reads the repository itself: no agent is needed, and none is asked. Run it with sudo, which leaves the
+/// files to the server's account, or as the user that will run the server.
+/// Nothing is overwritten, unless --delta says so, and the restored server archives nothing and follows nobody. At the
 /// target it becomes writable, on a timeline of its own, unless --action says otherwise.
 ///
 /// With --in-place the cluster is stopped, and one node restored beside its old data and recovered to the target, where it
@@ -147,6 +142,9 @@ pub struct Args {
     /// Recover along this timeline, instead of the newest
     #[arg(long, value_name = "NUMBER")]
     timeline: Option<u32>,
+    /// The account that owns the files and runs the server when root restores [default: postgres.os_user, or postgres]
+    #[arg(long, value_name = "USER", conflicts_with_all = ["in_place", "step", "commit", "abort", "status"])]
+    os_user: Option<String>,
     /// The restored server's port
     #[arg(long, value_name = "PORT", default_value = "5432", value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
@@ -178,6 +176,8 @@ struct Done {
     /// Of the bytes, those that were there already.
     kept: u64,
     start: String,
+    /// The command that opens a superuser session.
+    connect: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tablespaces: Vec<Placed>,
 }
@@ -198,8 +198,30 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         (into, _) => return preview(format, planned, into.as_deref(), places),
     };
     tablespaces::check(args, into, &planned, &places)?;
-    let restored = restore(args, into, &opened, &planned, &places).await?;
-    let start = format!("pg_ctl -D '{}' start", restored.into.display());
+    let postgres = args.which.postgres()?;
+    let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
+    let restored = restore(args, into, &opened, &planned, &places, account.as_ref()).await?;
+    let sudo = account
+        .map(|account| format!("sudo -u {} ", account.name()))
+        .unwrap_or_default();
+    // Debian does not put pg_ctl on the PATH.
+    let bin_dir = postgres
+        .bin_dir(planned.entry.server_version / 10_000)
+        .unwrap_or_default();
+    let start = format!(
+        "{sudo}{} -D {} start",
+        shell_word(&bin_dir.join("pg_ctl")),
+        shell_word(&restored.into)
+    );
+    let connect = format!(
+        "{sudo}psql -h {} -p {} -U {} postgres",
+        shell_word(&args.socket_dir),
+        args.port,
+        shell_word(Path::new(postgres.superuser()))
+    );
+    if format == Format::Table {
+        eprintln!("after the start, connect with: {connect}");
+    }
     match format {
         Format::Json => output::json(&Done {
             files: restored.unpacked.files,
@@ -208,6 +230,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             into: restored.into,
             plan: planned.plan,
             start,
+            connect,
             tablespaces: places,
         }),
         Format::Table => output::line(format!(
@@ -215,6 +238,19 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             restored.unpacked.files,
             bytes(restored.unpacked.bytes)
         )),
+    }
+}
+
+/// Quotes `path` for a shell, if necessary.
+fn shell_word(path: &Path) -> String {
+    let text = path.display().to_string();
+    if text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+    {
+        text
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 
@@ -300,10 +336,16 @@ async fn restore(
     opened: &Opened,
     planned: &Planned,
     places: &[Placed],
+    account: Option<&Account>,
 ) -> Result<Restored, Failure> {
     let Planned {
         plan, entry, there, ..
     } = planned;
+    if let Some(account) = account {
+        for path in places.iter().map(|place| place.to.as_path()).chain([into]) {
+            account.prepare_parents(path)?;
+        }
+    }
     let into = prepare(into)?;
     let lines = describe(planned).into_iter().chain(tablespaces::describe(places));
     lines.for_each(|line| eprintln!("{line}"));
@@ -314,7 +356,7 @@ async fn restore(
     };
     let is_empty = fs::read_dir(&into).is_ok_and(|mut entries| entries.next().is_none());
     let ready = |into: &Path| {
-        configure(into, args, plan, opened, there)
+        recovery_config::configure(into, args, plan, opened, there, account)
             .map_err(|error| format!("its recovery could not be prepared: {error}"))
     };
     let unpacked = if args.delta && !is_empty {
@@ -323,6 +365,9 @@ async fn restore(
         restore_into(&opened.repository, entry, &into, places, progress, ready).await
     };
     let unpacked = unpacked.map_err(refused)?;
+    if let Some(account) = account {
+        handover::run(account, &into, opened, planned, places).await?;
+    }
     Ok(Restored { into, unpacked })
 }
 
@@ -402,11 +447,6 @@ fn describe(planned: &Planned) -> Vec<String> {
 /// The directory, made and empty, by its full path: the server's settings name it.
 fn prepare(into: &Path) -> Result<PathBuf, Failure> {
     let failed = |error: std::io::Error| Failure::local(format!("{}: {error}", into.display()));
-    if fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0) {
-        return Err(Failure::usage(
-            "PostgreSQL does not run as root: run this as the user that will run the server (sudo -u postgres pgctl ...)",
-        ));
-    }
     fs::create_dir_all(into).map_err(failed)?;
     into.canonicalize().map_err(failed)
 }
@@ -425,127 +465,4 @@ fn tell(done: u64, all: u64) {
             eprintln!();
         }
     }
-}
-
-fn configure(
-    into: &Path,
-    args: &Args,
-    plan: &Plan,
-    opened: &Opened,
-    there: &Inventory,
-) -> Result<(), String> {
-    for name in LEFT_OUT {
-        match fs::remove_file(into.join(name)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(format!("{name}: {error}"));
-            }
-            _ => {}
-        }
-    }
-    let order = RecoveryOrder {
-        throw_away: args.scratch.is_some(),
-        ..RecoveryOrder::of(plan, &opened.repository, &opened.line, there)
-    };
-    let json = serde_json::to_vec_pretty(&order).map_err(|error| error.to_string())?;
-    let write = |name: &str, content: &[u8]| {
-        fs::write(into.join(name), content).map_err(|error| format!("{name}: {error}"))
-    };
-    write(ORDER, &json)?;
-    let auto = into.join("postgresql.auto.conf");
-    // The target of an earlier recovery would be a second one, which the server refuses.
-    let kept = fs::read_to_string(&auto).unwrap_or_default();
-    let kept = kept
-        .lines()
-        .filter(|line| !line.trim_start().starts_with("recovery_target"));
-    let mut text: String = kept.flat_map(|line| [line, "\n"]).collect();
-    text.push_str(&settings(into, args, plan, &restore_command(into, args)?));
-    write("postgresql.auto.conf", text.as_bytes())?;
-    write("recovery.signal", b"")
-}
-
-/// The last word of the server's configuration: this one is nobody's standby, and archives nothing.
-fn settings(into: &Path, args: &Args, plan: &Plan, restore_command: &str) -> String {
-    let place = |name: &str| into.join(name).display().to_string();
-    let mut all = vec![
-        ("restore_command", restore_command.to_owned()),
-        ("recovery_target_timeline", plan.timeline.to_string()),
-        ("archive_mode", "off".to_owned()),
-        ("archive_command", String::new()),
-        ("primary_conninfo", String::new()),
-        ("primary_slot_name", String::new()),
-        ("synchronous_standby_names", String::new()),
-        ("cluster_name", "restored".to_owned()),
-        ("listen_addresses", "localhost".to_owned()),
-        ("port", args.port.to_string()),
-        ("unix_socket_directories", args.socket_dir.display().to_string()),
-        ("hba_file", place("pg_hba.conf")),
-        ("ident_file", place("pg_ident.conf")),
-        ("log_directory", "log".to_owned()),
-    ];
-    match &plan.target {
-        Target::Latest => {}
-        Target::Immediate => all.push(("recovery_target", "immediate".to_owned())),
-        Target::Time(ms) => {
-            // The plan goes by milliseconds, and PostgreSQL by the very time that was asked for.
-            let asked = args.to_time.as_deref().and_then(parse_time_exactly);
-            let exact = asked.unwrap_or(ms * 1_000);
-            all.push(("recovery_target_time", repository::show_time_exactly(exact)));
-        }
-        Target::Lsn(lsn) => all.push(("recovery_target_lsn", lsn.to_string())),
-        Target::Xid(xid) => all.push(("recovery_target_xid", xid.to_string())),
-        Target::Name(name) => all.push(("recovery_target_name", name.clone())),
-    }
-    if plan.target != Target::Latest {
-        let action = match args.action {
-            Action::Pause => "pause",
-            Action::Promote => "promote",
-            Action::Shutdown => "shutdown",
-        };
-        all.push(("recovery_target_action", action.to_owned()));
-        let inclusive = if args.exclusive { "off" } else { "on" };
-        all.push(("recovery_target_inclusive", inclusive.to_owned()));
-    }
-    if args.without_libraries || args.scratch.is_some() {
-        all.push(("shared_preload_libraries", String::new()));
-        all.push(("session_preload_libraries", String::new()));
-        all.push(("max_logical_replication_workers", "0".to_owned()));
-    }
-    if args.scratch.is_some() {
-        all.extend(scratch::settings(into));
-    }
-    let mut text = String::from("\n# Written by pgctl restore.\n");
-    for (name, value) in all {
-        // Writing into a String cannot fail.
-        let _ = writeln!(
-            text,
-            "{name} = '{}'",
-            value.replace('\\', r"\\").replace('\'', "''")
-        );
-    }
-    text
-}
-
-fn restore_command(into: &Path, args: &Args) -> Result<String, String> {
-    let own = std::env::current_exe().map_err(|error| error.to_string())?;
-    let config = args
-        .which
-        .config
-        .canonicalize()
-        .map_err(|error| error.to_string())?;
-    let quoted = |path: &Path| {
-        let text = path.display().to_string();
-        format!("'{}'", text.replace('\'', r"'\''").replace('%', "%%"))
-    };
-    let mut words = vec![
-        quoted(&own),
-        "wal get --order".to_owned(),
-        quoted(&into.join(ORDER)),
-        "--config".to_owned(),
-        quoted(&config),
-    ];
-    if let Some(name) = &args.which.repository {
-        words.push(format!("--repository {}", quoted(Path::new(name))));
-    }
-    words.push("%f %p".to_owned());
-    Ok(words.join(" "))
 }

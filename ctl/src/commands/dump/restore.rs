@@ -161,6 +161,11 @@ async fn load_unpacked(
         write(repository, dump, &source).await?;
     }
     let mut command = pg_restore(dbname, args);
+    command.envs(
+        args.which
+            .postgres()?
+            .default_role(&program(args, "psql"), dbname),
+    );
     keep_apart(format, &mut command);
     let ended = command.arg(format!("--jobs={}", args.jobs)).arg(&source).status();
     succeeded(&command, dump, ended)
@@ -219,6 +224,11 @@ async fn load(
     } else {
         pg_restore(dbname, args)
     };
+    command.envs(
+        args.which
+            .postgres()?
+            .default_role(&program(args, "psql"), dbname),
+    );
     keep_apart(format, &mut command);
     let mut child = match command.stdin(Stdio::piped()).spawn() {
         Ok(child) => child,

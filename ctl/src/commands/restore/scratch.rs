@@ -1,7 +1,9 @@
 //! A restored server that is thrown away.
 
+use super::account::Account;
 use super::{Args, planned, restore, tablespaces};
 use crate::failure::Failure;
+use crate::pg_tools::PostgresSection;
 use agent_core::pg::telling_lines;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -21,7 +23,7 @@ pub(super) fn settings(data: &Path) -> Vec<(&'static str, String)> {
     let text = str::to_owned;
     vec![
         ("listen_addresses", String::new()),
-        ("hba_file", data.join(ACCESS).display().to_string()),
+        ("hba_file", data.with_file_name(ACCESS).display().to_string()),
         ("ssl", text("off")),
         ("logging_collector", text("off")),
         ("log_destination", text("stderr")),
@@ -38,18 +40,7 @@ pub(super) struct Scratch {
     folder: PathBuf,
     server: Option<Child>,
     bin_dir: Option<PathBuf>,
-}
-
-/// Where packages put the programs of that version; `None`: they are looked for in the path.
-fn usual(major: u32) -> Option<PathBuf> {
-    let places = [
-        format!("/usr/lib/postgresql/{major}/bin"),
-        format!("/usr/pgsql-{major}/bin"),
-    ];
-    places
-        .into_iter()
-        .map(PathBuf::from)
-        .find(|place| place.join("postgres").exists())
+    pub(super) postgres: PostgresSection,
 }
 
 impl Scratch {
@@ -57,6 +48,8 @@ impl Scratch {
     pub(super) async fn restore(args: &Args, below: &Path) -> Result<Scratch, Failure> {
         let opened = args.which.open().await?;
         let found = planned(args, &opened).await?;
+        let postgres = args.which.postgres()?;
+        let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
         let folder = below
             .canonicalize()
             .map_err(|error| Failure::local(format!("{}: {error}", below.display())))?
@@ -68,8 +61,10 @@ impl Scratch {
             server: None,
             bin_dir: args
                 .bin_dir
-                .clone()
-                .or_else(|| usual(found.entry.server_version / 10_000)),
+                .as_ref()
+                .and_then(|directory| std::path::absolute(directory).ok())
+                .or_else(|| postgres.bin_dir(found.entry.server_version / 10_000)),
+            postgres,
         };
         let own = Args {
             port: PORT,
@@ -81,10 +76,14 @@ impl Scratch {
         // All of them go with the folder.
         let places = tablespaces::below(&folder.join("tablespaces"), &found)?;
         tablespaces::check(&own, &data, &found, &places)?;
-        restore(&own, &data, &opened, &found, &places).await?;
-        // Nobody else reaches the folder of its socket.
-        fs::write(data.join(ACCESS), "local all all trust\n").map_err(failed)?;
-        scratch.start(&data).await?;
+        // Only the server's account can reach the socket directory.
+        fs::write(folder.join(ACCESS), "local all all trust\n").map_err(failed)?;
+        let log = File::create(folder.join("log")).map_err(failed)?;
+        if let Some(account) = &account {
+            account.own_tree(&folder).map_err(failed)?;
+        }
+        restore(&own, &data, &opened, &found, &places, account.as_ref()).await?;
+        scratch.start(&data, log, account.as_ref()).await?;
         Ok(scratch)
     }
 
@@ -101,13 +100,13 @@ impl Scratch {
         &self.folder
     }
 
-    async fn start(&mut self, data: &Path) -> Result<(), Failure> {
+    async fn start(&mut self, data: &Path, file: File, account: Option<&Account>) -> Result<(), Failure> {
         let log = self.folder.join("log");
         let failed = |error: std::io::Error| Failure::local(format!("{}: {error}", log.display()));
-        let file = File::create(&log).map_err(failed)?;
         let again = file.try_clone().map_err(failed)?;
         let program = self.program("postgres");
-        let server = Command::new(&program)
+        let server = account
+            .map_or_else(|| Command::new(&program), |account| account.command(&program))
             .arg("-D")
             .arg(data)
             .stdin(Stdio::null())
@@ -139,15 +138,8 @@ impl Scratch {
         }
         let mut question = Command::new(self.program("psql"));
         question
-            .args([
-                "-X",
-                "-A",
-                "-t",
-                "-q",
-                "--no-password",
-                "--username=postgres",
-                "--dbname=postgres",
-            ])
+            .args(["-X", "-A", "-t", "-q", "--no-password", "--dbname=postgres"])
+            .arg(format!("--username={}", self.postgres.superuser()))
             .arg(format!("--host={}", self.folder.display()))
             .arg(format!("--port={PORT}"))
             .args(["--command", "SELECT pg_is_in_recovery()"])

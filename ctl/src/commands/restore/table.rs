@@ -27,7 +27,8 @@ pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(),
     let scratch = Scratch::restore(args, below).await?;
     eprintln!("taking it out");
     let mut dump = Command::new(scratch.program("pg_dump"));
-    dump.args(["--format=custom", "--no-password", "--username=postgres"])
+    dump.args(["--format=custom", "--no-password"])
+        .arg(format!("--username={}", scratch.postgres.superuser()))
         .arg(format!("--host={}", scratch.socket_dir().display()))
         .arg(format!("--port={PORT}"))
         .arg(format!("--dbname={}", quoted(&database)))
@@ -122,6 +123,7 @@ fn load(scratch: &Scratch, mut dump: Command, target: &str, args: &Args) -> Resu
         .ok_or_else(|| Failure::local("pg_dump has no output"))?;
     let mut load = Command::new(scratch.program("pg_restore"));
     load.args(["--exit-on-error", "--single-transaction", "--no-password"]);
+    load.envs(scratch.postgres.default_role(&scratch.program("psql"), target));
     if args.clean {
         load.args(["--clean", "--if-exists"]);
     }

@@ -1,0 +1,60 @@
+//! Keeps a directory repository usable for the agent after root has written to it.
+
+use crate::layout::MARKER;
+use nix::fcntl::{OFlag, openat};
+use nix::sys::stat::Mode;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+/// The owner and mode of the files that the agent writes.
+#[derive(Debug, Clone)]
+pub(crate) struct Inherited {
+    root: PathBuf,
+    uid: u32,
+    gid: u32,
+    mode: u32,
+}
+
+impl Inherited {
+    /// Takes them from the repository's marker file, or from the directory if there is none yet.
+    pub(crate) fn of(root: &Path) -> io::Result<Inherited> {
+        let model = fs::symlink_metadata(root.join(MARKER)).or_else(|_| fs::metadata(root))?;
+        Ok(Inherited {
+            root: root.to_owned(),
+            uid: model.uid(),
+            gid: model.gid(),
+            mode: model.mode() & 0o664,
+        })
+    }
+
+    /// Applies them to the object `key` and its parent directories, where these belong to root.
+    pub(crate) fn apply(&self, key: &str) -> io::Result<()> {
+        let mut file = File::open(&self.root)?;
+        for name in key.split('/') {
+            // Another account may control these directories, so never follow a link.
+            let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
+            file = openat(&file, name, flags, Mode::empty())?.into();
+            let found = file.metadata()?;
+            if found.uid() != 0 {
+                continue;
+            }
+            let search = if found.is_dir() {
+                (self.mode & 0o444) >> 2
+            } else {
+                0
+            };
+            let mode = found.mode() | self.mode | search;
+            // An operator may have restricted the directory of a cluster on purpose.
+            let is_restricted = found.is_dir() && key.split('/').next() == Some(name);
+            if mode != found.mode() && !is_restricted {
+                file.set_permissions(Permissions::from_mode(mode))?;
+            }
+            if (found.uid(), found.gid()) != (self.uid, self.gid) {
+                fchown(&file, Some(self.uid), Some(self.gid))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,127 @@
+//! Copies the WAL of one recovery into a local, unencrypted repository.
+//!
+//! A server that root restored runs under an account that has neither the repository's key nor its credentials. The copy
+//! has the same repository id, so the same [`RecoveryOrder`] applies: a missing segment still stops the recovery.
+
+use crate::config::RepositoryConfig;
+use crate::error::Error;
+use crate::inventory::Inventory;
+use crate::layout::{Line, MARKER};
+use crate::plan::Target;
+use crate::recovery::RecoveryOrder;
+use crate::repository::Repository;
+use crate::store::Store;
+use crate::wal::Fetched;
+use crate::wal_name::{Segment, WalName};
+use crate::wal_records::Pages;
+use crate::whereabouts::is_reached;
+use agent_core::pg::{Lsn, TimelineId};
+use futures::{StreamExt, stream};
+
+/// Number of segments that are fetched concurrently.
+const CONCURRENCY: usize = 4;
+/// Number of segments that are copied after the one with the target. Records span segments, and the server reads ahead.
+const MARGIN: usize = 2;
+
+impl RecoveryOrder {
+    /// Copies all timeline histories, and the segments up to `target`, into the empty directory of `destination`.
+    /// `consistent` is the end of the base backup. Returns the number of segments.
+    ///
+    /// # Errors
+    /// A required file is missing or damaged, or could not be written.
+    pub async fn stage(
+        &self,
+        source: &Repository,
+        inventory: &Inventory,
+        target: &Target,
+        consistent: Lsn,
+        destination: &RepositoryConfig,
+    ) -> Result<u64, Error> {
+        let marker = source.store.get(MARKER).await?;
+        let marker = marker.ok_or_else(|| source.damaged(MARKER, "the file was removed"))?;
+        Store::connect(destination).await?.create(MARKER, marker).await?;
+        let local = Repository::open(destination).await?;
+        let line = Line::of_parts(&self.cluster, &self.incarnation);
+
+        let newest = inventory
+            .histories
+            .keys()
+            .next_back()
+            .map_or(1, |timeline| timeline.0);
+        for timeline in (2..=newest).map(TimelineId) {
+            let name = WalName::History(timeline);
+            if let Some(file) = self.fetch(source, name).await? {
+                store(&local, line.history(timeline), name, file).await?;
+            }
+        }
+
+        let mut fetches = stream::iter(self.segments())
+            .map(|segment| async move { (segment, self.fetch(source, WalName::Segment(segment)).await) })
+            .buffered(CONCURRENCY);
+        let mut copied = 0;
+        let mut remaining: Option<usize> = None;
+        while remaining != Some(0)
+            && let Some((segment, fetched)) = fetches.next().await
+        {
+            let file = match fetched {
+                Ok(Some(file)) => file,
+                Ok(None) => continue,
+                // Damage after the target must not prevent the restore.
+                Err(Error::Missing { .. } | Error::Damaged { .. }) if remaining.is_some() => break,
+                Err(error) => return Err(error),
+            };
+            let start = segment.start(self.segment_bytes.max(1));
+            remaining = match remaining {
+                Some(count) => Some(count - 1),
+                None => contains_target(&file.content, start, target, consistent).then_some(MARGIN),
+            };
+            store(&local, line.segment(segment), WalName::Segment(segment), file).await?;
+            copied += 1;
+        }
+        Ok(copied)
+    }
+
+    /// Every segment of the plan, in replay order.
+    fn segments(&self) -> Vec<Segment> {
+        let size = self.segment_bytes.max(1);
+        let last = self
+            .copy
+            .filter(|_| !self.hole_beyond)
+            .map_or(self.reach.1, |copy| copy.number);
+        let spans = self.spans.iter().filter(|span| span.timeline <= self.reach.0);
+        spans
+            .flat_map(|span| {
+                (span.first..=span.last.min(last))
+                    .map(move |number| Segment::numbered(span.timeline, number, size))
+            })
+            .collect()
+    }
+}
+
+async fn store(local: &Repository, key: String, name: WalName, file: Fetched) -> Result<(), Error> {
+    let Fetched { header, content } = file;
+    local
+        .create(key, header.kind, &name.to_string(), header.about, content)
+        .await
+        .map(drop)
+}
+
+/// Whether the recovery is certain to stop by the end of the segment that begins at `start`.
+fn contains_target(content: &[u8], start: Lsn, target: &Target, consistent: Lsn) -> bool {
+    if start.0 + (content.len() as u64) < consistent.0 {
+        return false;
+    }
+    let target = match target {
+        Target::Latest => return false,
+        Target::Immediate => return true,
+        // The server has the target in microseconds, and the plan rounds it down.
+        Target::Time(ms) => &Target::Time(ms.saturating_add(1)),
+        other => other,
+    };
+    let mut pages = Pages::of(content);
+    pages.rest_of_a_record();
+    std::iter::from_fn(|| pages.record()).any(|record| {
+        let at = Lsn(start.0 + record.at as u64);
+        at >= consistent && !record.is_cut_off && is_reached(target, at, &record.bytes) == Some(true)
+    })
+}
