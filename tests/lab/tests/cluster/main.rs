@@ -20,6 +20,7 @@ mod hangs;
 mod in_place;
 mod in_place_targets;
 mod increments;
+mod lifecycle;
 mod logical_slots;
 mod lost_disks;
 mod major_upgrade;

@@ -1,0 +1,144 @@
+//! The life of one cluster on each supported major version: bootstrap, backup, failover, rewind, rollout and PITR.
+
+use crate::archive::{Rescue, archived_up_to_now, place};
+use crate::rejoin::{diverge, the_table_is_nowhere};
+use crate::scene::{RECOVERY, Scene, check, written};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, Mono, binaries, sql, wait_until};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+const BIN_DIRS: &str = "PGCTL_TEST_PG_ALL_BINDIRS";
+const SCHEMA: &str = "
+CREATE ROLE app LOGIN;
+GRANT CREATE ON SCHEMA public TO app;
+CREATE TABLE orders (id int PRIMARY KEY, amount int NOT NULL);
+ALTER TABLE orders OWNER TO app;
+INSERT INTO orders SELECT n, n FROM generate_series(1, 1000) n";
+const MIGRATION: &str = "
+ALTER TABLE orders ADD COLUMN doubled int;
+UPDATE orders SET doubled = 2 * amount;
+CREATE INDEX orders_doubled ON orders (doubled);
+ALTER TABLE orders ADD CONSTRAINT positive CHECK (doubled > 0);";
+const CONTENT: &str = "SELECT count(*) || ' ' || sum(doubled) FROM orders";
+const EXPECTED_CONTENT: &str = "2000 4002000";
+
+macro_rules! lifecycle_tests {
+    ($($name:ident: $major:literal),*) => {$(
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $name() -> Result<()> {
+            Box::pin(lifecycle($major)).await
+        }
+    )*};
+}
+
+lifecycle_tests!(
+    postgresql_13: 13,
+    postgresql_14: 14,
+    postgresql_15: 15,
+    postgresql_16: 16,
+    postgresql_17: 17,
+    postgresql_18: 18
+);
+
+fn bin_dir(major: u32) -> Result<PathBuf> {
+    let list = std::env::var_os(BIN_DIRS).unwrap_or_default();
+    let found = std::env::split_paths(&list).find(|dir| binaries::major_version(dir) == major);
+    found.with_context(|| format!("{BIN_DIRS} has no directory that ends in /{major}/bin"))
+}
+
+async fn lifecycle(major: u32) -> Result<()> {
+    let bin_dir = bin_dir(major)?;
+    let lab = Lab::new()?;
+    let repository = place(&lab)?;
+    let mut scene = Scene::start(&lab, &format!("life{major}"), |cluster| {
+        cluster
+            .closed()
+            .timing("default")
+            .postgres(bin_dir)
+            .repository(&repository)
+            .rollout_role("app")
+    })
+    .await
+    .context("bootstrap")?;
+    let first = scene.cluster.node(&scene.first).pg_address()?;
+    let version: u32 = sql::value(first, "SHOW server_version_num").await?.parse()?;
+    ensure!(version / 10_000 == major, "the server has version {version}");
+    sql::query(first, SCHEMA).await?;
+
+    // The backup precedes the failover, so the recovery has to follow a timeline switch.
+    scene.cluster.pgctl_ok(&["backup", "create"]).await?;
+    let primary = fail_over_and_rewind(&mut scene).await.context("failover")?;
+    let Scene { cluster, writer, .. } = scene;
+    check(&cluster, &primary, &written(writer).await?).await?;
+
+    let more = "INSERT INTO orders SELECT n, n FROM generate_series(1001, 2000) n";
+    cluster.node(&primary).sql(more).await?;
+    roll_out(&cluster, &primary).await.context("rollout")?;
+    recover_deleted_rows(&cluster, &primary).await.context("PITR")?;
+    cluster
+        .pgctl_ok(&["backup", "verify", "--config", &cluster.config_of("n1")])
+        .await?;
+    cluster.pgctl_ok(&["backup", "drill"]).await?;
+    Ok(())
+}
+
+/// Returns the new primary.
+async fn fail_over_and_rewind(scene: &mut Scene) -> Result<String> {
+    let old = scene.first.clone();
+    // pg_rewind changes relation files in place, whereas a new copy replaces them. The open file reserves its inode.
+    let node = scene.cluster.node(&old);
+    let relation = sql::value(node.pg_address()?, "SELECT pg_relation_filepath('orders')").await?;
+    let path = node.data_dir()?.join(relation);
+    let file = fs::File::open(&path)?;
+
+    diverge(scene).await?;
+    scene.cluster.node_mut(&old).start().await?;
+    scene.writable_after(Mono::now()).await?;
+    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    ensure!(primary != old, "{old} is still the primary");
+    the_table_is_nowhere(scene).await?;
+    ensure!(
+        fs::metadata(&path)?.ino() == file.metadata()?.ino(),
+        "{old} was reinitialized instead of rewound:\n{}",
+        scene.cluster.node(&old).log_tail(60)
+    );
+    Ok(primary)
+}
+
+async fn roll_out(cluster: &Cluster, primary: &str) -> Result<()> {
+    let script = cluster.lab().dir().join("migration.sql").display().to_string();
+    fs::write(&script, MIGRATION)?;
+    cluster
+        .pgctl_ok(&["ddl", "apply", "--yes", "--database", "postgres", &script])
+        .await?;
+    let server = cluster.node(primary).pg_address()?;
+    let valid = "SELECT indisvalid AND convalidated FROM pg_index, pg_constraint \
+                 WHERE indexrelid = 'orders_doubled'::regclass AND conname = 'positive'";
+    ensure!(sql::value(server, valid).await? == "t");
+    ensure!(sql::value(server, CONTENT).await? == EXPECTED_CONTENT);
+    Ok(())
+}
+
+async fn recover_deleted_rows(cluster: &Cluster, primary: &str) -> Result<()> {
+    let server = cluster.node(primary).pg_address()?;
+    let target = sql::value(server, "SELECT now()").await?;
+    sql::query(server, "SELECT pg_sleep(0.01); DELETE FROM orders").await?;
+    archived_up_to_now(cluster, primary).await?;
+
+    let rescue = Rescue::new(cluster.lab(), cluster, "rescue").await?;
+    rescue.restore(&["--to-time", &target])?;
+    rescue.start().await?;
+    wait_until("the recovery has ended", RECOVERY, || async {
+        ensure!(sql::value(rescue.address, "SELECT pg_is_in_recovery()").await? == "f");
+        Ok(())
+    })
+    .await
+    .with_context(|| rescue.said())?;
+    ensure!(sql::value(rescue.address, CONTENT).await? == EXPECTED_CONTENT);
+    let writes = "SELECT count(*) FROM lab_writes";
+    ensure!(sql::value(rescue.address, writes).await? == sql::value(server, writes).await?);
+    sql::query(rescue.address, "INSERT INTO orders VALUES (0, 1, 2)").await?;
+    rescue.stop()
+}
