@@ -54,8 +54,6 @@ async fn lifecycle(major: u32) -> Result<()> {
     let repository = place(&lab)?;
     let mut scene = Scene::start(&lab, &format!("life{major}"), |cluster| {
         cluster
-            .closed()
-            .timing("default")
             .postgres(bin_dir)
             .repository(&repository)
             .rollout_role("app")
