@@ -29,15 +29,22 @@ impl Inherited {
         })
     }
 
-    /// Applies them to the object `key` and its parent directories, where these belong to root.
-    pub(crate) fn apply(&self, key: &str) -> io::Result<()> {
+    /// Counts the parent directories of the object `key` that exist.
+    pub(crate) fn existing_parents(&self, key: &str) -> usize {
+        key.match_indices('/')
+            .take_while(|(end, _)| self.root.join(&key[..*end]).exists())
+            .count()
+    }
+
+    /// Applies them to the object `key` and its parent directories, except for the first `existing` ones.
+    pub(crate) fn apply(&self, key: &str, existing: usize) -> io::Result<()> {
         let mut file = File::open(&self.root)?;
-        for name in key.split('/') {
+        for (depth, name) in key.split('/').enumerate() {
             // Another account may control these directories, so never follow a link.
             let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
             file = openat(&file, name, flags, Mode::empty())?.into();
             let found = file.metadata()?;
-            if found.uid() != 0 {
+            if depth < existing || found.uid() != 0 {
                 continue;
             }
             let search = if found.is_dir() {
@@ -46,9 +53,7 @@ impl Inherited {
                 0
             };
             let mode = found.mode() | self.mode | search;
-            // An operator may have restricted the directory of a cluster on purpose.
-            let is_restricted = found.is_dir() && key.split('/').next() == Some(name);
-            if mode != found.mode() && !is_restricted {
+            if mode != found.mode() {
                 file.set_permissions(Permissions::from_mode(mode))?;
             }
             if (found.uid(), found.gid()) != (self.uid, self.gid) {

@@ -207,12 +207,21 @@ impl Store {
         let deadline = self.deadline + Duration::from_secs(bytes / SLOWEST);
         let inherited = self.inherited.clone();
         let put = async move {
+            let existing = match inherited.clone() {
+                Some(inherited) => {
+                    let key = path.clone();
+                    tokio::task::spawn_blocking(move || inherited.existing_parents(key.as_ref()))
+                        .await
+                        .unwrap_or(0)
+                }
+                None => 0,
+            };
             let written = writer
                 .put_opts(&path, in_pieces(&object), PutOptions::from(mode))
                 .await;
             if let Some(inherited) = inherited {
                 // A failed write may have created directories too. Errors are ignored: some file systems have no owners.
-                let _ = tokio::task::spawn_blocking(move || inherited.apply(path.as_ref())).await;
+                let _ = tokio::task::spawn_blocking(move || inherited.apply(path.as_ref(), existing)).await;
             }
             written.map(drop)
         };
