@@ -4,34 +4,33 @@ use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{
     clients_know, new_servers, two_versions, until_phase, wal_has_a_disk, wal_on_its_disk, writable,
 };
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use lab::{Cluster, Lab, Mono, binaries, sql, verify, wait_until};
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 
 const TEXT: &str = include_str!("../../../../docs/upgrade.md");
-/// What comes after it is for those who prefer another way.
-const OTHER_WAY: &str = "## By pg_upgrade";
-const OPTIONS: &str = "### Large databases";
-const ENDS: &str = "## When it does not get on";
+/// Options that mark the first block of an alternative method.
+const PG_UPGRADE: &str = "--pg-upgrade";
+const COPY_FILES: &str = "--copy-files";
 
-/// The parts of the text that stand before and after `mark`.
-fn parted(text: &'static str, mark: &str) -> Result<(&'static str, &'static str)> {
-    text.split_once(mark).context("the text has another order")
-}
-
-/// The commands of that part, in the order in which they stand there.
-fn commands(text: &'static str) -> impl Iterator<Item = &'static str> {
-    let code = text.lines().filter(|line| line.starts_with("    "));
-    code.map(str::trim)
-        .filter(|line| line.split(' ').next() != Some("server"))
+/// The commands of the page's shell blocks, in order.
+fn commands() -> impl Iterator<Item = &'static str> {
+    let blocks = TEXT
+        .split("```sh\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
+    blocks
+        .flat_map(str::lines)
+        .map(|line| line.trim().trim_start_matches("sudo "))
+        .filter(|line| !line.is_empty())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upgrade_comes_off_as_it_is_written() -> Result<()> {
-    let (usual, _) = parted(TEXT, OTHER_WAY)?;
-    let (before, after) = parted(usual, OPTIONS)?;
-    let (_, after) = parted(after, "## Cutover")?;
+    let usual = commands()
+        .take_while(|line| !line.contains(PG_UPGRADE))
+        .filter(|line| !line.contains(COPY_FILES));
     let lab = Lab::with_hosts()?;
     let mut scene = old_version(&lab, "typed").await?;
     let olds = scene.cluster.pg_addresses();
@@ -41,7 +40,7 @@ async fn an_upgrade_comes_off_as_it_is_written() -> Result<()> {
     sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     clients_know(&mut scene, &all).await?;
 
-    type_in(&mut scene, commands(before).chain(commands(after)), "following").await?;
+    type_in(&mut scene, usual, "following").await?;
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
     let last = writable(&all).await?;
     ensure!(news.contains(&last), "clients are at {last}");
@@ -73,14 +72,13 @@ async fn an_upgrade_comes_off_as_it_is_written() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pg_upgrade_comes_off_as_it_is_written() -> Result<()> {
-    let (_, other_way) = parted(TEXT, OTHER_WAY)?;
-    let (other_way, _) = parted(other_way, ENDS)?;
+    let other_way = commands().skip_while(|line| !line.contains(PG_UPGRADE));
     let lab = Lab::with_hosts()?;
     let mut scene = old_version(&lab, "stopped").await?;
     let olds = scene.cluster.pg_addresses();
     clients_know(&mut scene, &[olds.clone(), new_servers(&olds)].concat()).await?;
 
-    type_in(&mut scene, commands(other_way), "ready").await?;
+    type_in(&mut scene, other_way, "ready").await?;
     // The last of them was the way back.
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
     writable(&olds).await?;

@@ -1,13 +1,12 @@
 //! A server that Debian's packages have made and that is in use becomes a cluster's primary, word for word as the page about it says.
 
 use super::machine::{Machine, PATIENCE};
-use super::readme::block;
+use super::manual::block;
 use super::site::Site;
 use anyhow::{Result, ensure};
 use lab::wait_until;
 
 const PAGE: &str = "docs/existing-server.md";
-const TITLE: &str = "# Bring the server that you have";
 const SECRET: &str = "/etc/pgctl/cluster.key";
 const VERSION: &str = "15";
 /// The address that follows the primary.
@@ -51,7 +50,7 @@ async fn a_server_that_was_there_before_becomes_the_primary() -> Result<()> {
         machine.boot().await?;
     }
     let [first, second] = &machines;
-    let install = block("README.md", "Install", "make install")?;
+    let install = block("README.md", "make install")?;
     let install = install.lines().next().unwrap_or_default();
     first.run(IN_USE)?;
     for (machine, number) in [(first, 1), (second, 2)] {
@@ -61,9 +60,9 @@ async fn a_server_that_was_there_before_becomes_the_primary() -> Result<()> {
     first.run(&format!("umask 077; pgctl secret new > {SECRET}"))?;
     second.write(SECRET, &first.run(&format!("cat {SECRET}"))?, 0o600)?;
 
-    first.run(&block(PAGE, TITLE, "--check-config")?)?;
-    first.run(&block(PAGE, TITLE, "disable --now postgresql")?)?;
-    let start = block(PAGE, TITLE, "enable --now pgctl-agent")?;
+    first.run(&block(PAGE, "--check-config")?)?;
+    first.run(&block(PAGE, "disable --now postgresql")?)?;
+    let start = block(PAGE, "enable --now pgctl-agent")?;
     for machine in [second, first] {
         machine.run(&format!("systemctl daemon-reload\n{start}"))?;
     }

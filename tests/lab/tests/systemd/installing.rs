@@ -2,7 +2,7 @@
 //! reboot, a power cut.
 
 use super::machine::{Machine, PATIENCE};
-use super::readme::block;
+use super::manual::block;
 use super::site::Site;
 use anyhow::{Context, Result, bail, ensure};
 use lab::wait_until;
@@ -117,7 +117,7 @@ const SECRET: &str = "/etc/pgctl/cluster.key";
 
 /// The first two as the README says. The third has an installation of the first release, with new programs, and no secret.
 fn install(machines: &[Machine<'_>]) -> Result<()> {
-    let commands = block("README.md", "Install", "make install")?;
+    let commands = block("README.md", "make install")?;
     // The file is made on the first node, and copied to the others.
     let elsewhere: String = commands
         .lines()
@@ -152,7 +152,7 @@ async fn use_it(machines: &[Machine<'_>], primary: usize) -> Result<()> {
         machines[0].run("pgctl switchover --to n1 --yes")?;
         settled(&machines[0]).await?;
     }
-    let said = machines[2].run_by_a_person(&block("README.md", "Install", "PGCTL_ENDPOINT")?)?;
+    let said = machines[2].run_in_terminal(&block("README.md", "PGCTL_ENDPOINT")?)?;
     ensure!(said.contains("target_session_attrs=read-write"), "{said}");
     let (primary, _) = settled(&machines[2]).await?;
     ensure!(
@@ -167,11 +167,7 @@ async fn use_it(machines: &[Machine<'_>], primary: usize) -> Result<()> {
 async fn restart(machines: &[Machine<'_>]) -> Result<()> {
     let (primary, epoch) = settled(&machines[0]).await?;
     let server = postmaster(&machines[primary])?;
-    machines[primary].run(&block(
-        "docs/operations.md",
-        "Restart or upgrade an agent",
-        "restart",
-    )?)?;
+    machines[primary].run(&block("docs/operations.md", "restart")?)?;
     let after = settled(&machines[primary]).await?;
     ensure!(
         after == (primary, epoch),
@@ -188,11 +184,7 @@ async fn restart(machines: &[Machine<'_>]) -> Result<()> {
 async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
     let old = &machines[2];
     let server = postmaster(old)?;
-    old.run(&block(
-        "docs/operations.md",
-        "Restart or upgrade an agent",
-        "make install",
-    )?)?;
+    old.run(&block("docs/operations.md", "make install")?)?;
     settled(old).await?;
     // Now it gets the secret, too, and then nobody is let in without it: as docs/security.md says.
     old.write(SECRET, &machines[0].run(&format!("cat {SECRET}"))?, 0o600)?;

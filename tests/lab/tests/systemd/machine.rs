@@ -1,10 +1,11 @@
 //! One machine that boots systemd.
 
-use super::readme::repository;
+use super::manual::repository;
 use super::site::{Site, children_of};
 use anyhow::{Context, Result, bail};
 use lab::{children, wait_until};
 use std::fs::{self, File};
+use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -12,6 +13,8 @@ use std::time::Duration;
 
 /// How long anything on a machine may take; two busy cores boot three of them.
 pub const PATIENCE: Duration = Duration::from_secs(120);
+/// A directory that all machines of a site share, as with NFS.
+pub const SHARED: &str = "/mnt/shared";
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// What `sudo` is for whoever is root already, with the path that Debian's sudo sets: no cargo in there.
@@ -79,7 +82,7 @@ impl<'a> Machine<'a> {
     /// Puts a file on its disk, whether it is on or off.
     pub fn write(&self, path: &str, text: &str, mode: u32) -> Result<()> {
         let mut source = tempfile::NamedTempFile::new()?;
-        std::io::Write::write_all(&mut source, text.as_bytes())?;
+        source.write_all(text.as_bytes())?;
         fs::set_permissions(source.path(), fs::Permissions::from_mode(mode))?;
         let place = self.root.join(path.trim_start_matches('/'));
         let done = self
@@ -106,7 +109,8 @@ impl<'a> Machine<'a> {
             "{enter}exec systemd-nspawn --quiet --register=no --keep-unit --link-journal=no --console=pipe \
              --kill-signal=SIGRTMIN+3 --machine={name} --directory={root} --network-bridge=br0 \
              --capability=CAP_IPC_LOCK,CAP_NET_ADMIN,CAP_NET_RAW,CAP_SYS_NICE,CAP_SYS_RESOURCE \
-             --bind-ro={repository} --boot",
+             --bind-ro={repository} --bind={shared}:{SHARED} --boot",
+            shared = self.site.shared().display(),
             name = self.name,
             root = self.root.display(),
             repository = repository().display()
@@ -189,10 +193,32 @@ impl<'a> Machine<'a> {
         Ok(said)
     }
 
-    /// The same at a terminal, by somebody who says yes to what is asked.
-    pub fn run_by_a_person(&self, script: &str) -> Result<String> {
-        self.write("/typed", &format!("set -e\n{script}\n"), 0o644)?;
-        self.run("printf 'y\\n' | script --quiet --return --command 'sh /typed' /dev/null")
+    /// Runs a script in a terminal and answers every prompt with yes. Returns what the terminal shows.
+    pub fn run_in_terminal(&self, script: &str) -> Result<String> {
+        self.write("/typed", script, 0o644)?;
+        let terminal = format!(
+            "PAGER=cat timeout {} script -qec 'bash -eo pipefail /typed' /dev/null",
+            PATIENCE.as_secs()
+        );
+        let mut child = self
+            .command(&terminal)?
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let mut keyboard = child.stdin.take().context("piped")?;
+        let mut shown = Vec::new();
+        for byte in std::io::BufReader::new(child.stdout.take().context("piped")?).bytes() {
+            shown.push(byte?);
+            if shown.ends_with(b"[y/N] ") {
+                keyboard.write_all(b"y\n")?;
+            }
+        }
+        let status = child.wait()?;
+        let shown = String::from_utf8_lossy(&shown).replace("\r\n", "\n");
+        if !status.success() {
+            bail!("{}: {script}\n{status} with\n{shown}", self.name);
+        }
+        Ok(shown)
     }
 
     /// Waits until a machine that was told to is off.

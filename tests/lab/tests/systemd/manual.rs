@@ -1,10 +1,10 @@
-//! The commands of our documents, as they are printed there: a test that runs them cannot part from them.
+//! Reads the shell blocks of the README and the manual, so that tests run them as written.
 
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The folder with the README in it.
+/// The root of the source tree.
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .ancestors()
@@ -13,30 +13,53 @@ pub fn repository() -> PathBuf {
         .to_owned()
 }
 
-/// The indented block of `file` that has `command` in it, from the section with that title.
-///
-/// # Errors
-/// The document says something else now.
-pub fn block(file: &str, title: &str, command: &str) -> Result<String> {
-    let text = fs::read_to_string(repository().join(file))?;
-    let section = text
-        .split("\n## ")
-        .find(|section| section.lines().next() == Some(title))
-        .with_context(|| format!("{file} has no section \"{title}\" any more"))?;
-    section
-        .split("\n\n")
-        .filter(|block| block.lines().all(|line| line.starts_with("    ")))
-        .find(|block| block.contains(command))
-        .map(str::to_owned)
-        .with_context(|| format!("\"{title}\" in {file} has no commands with \"{command}\" in them any more"))
+/// The README and every page of the manual, relative to [`repository`].
+pub fn pages() -> Result<Vec<String>> {
+    let mut pages = vec!["README.md".to_owned()];
+    for entry in fs::read_dir(repository().join("docs"))? {
+        pages.push(format!("docs/{}", entry?.file_name().display()));
+    }
+    pages.retain(|page| page.ends_with(".md"));
+    Ok(pages)
+}
+
+/// The shell blocks of a page.
+pub fn blocks(page: &str) -> Result<Vec<String>> {
+    let text =
+        fs::read_to_string(repository().join(page)).with_context(|| format!("could not read {page}"))?;
+    Ok(shell_blocks(&text))
+}
+
+/// The first shell block of `page` that contains `text`.
+pub fn block(page: &str, text: &str) -> Result<String> {
+    let found = blocks(page)?.into_iter().find(|block| block.contains(text));
+    found.with_context(|| format!("{page} has no shell block that contains \"{text}\""))
+}
+
+/// A fence without a language counts as shell, so that no block escapes the tests by accident.
+fn shell_blocks(text: &str) -> Vec<String> {
+    let mut blocks = Vec::new();
+    let mut lines = text.lines();
+    while let Some(line) = lines.next() {
+        let Some((indent, language)) = line
+            .split_once("```")
+            .filter(|(indent, _)| indent.trim().is_empty())
+        else {
+            continue;
+        };
+        let body = lines.by_ref().take_while(|line| line.trim() != "```");
+        let body: String = body
+            .flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"])
+            .collect();
+        if ["", "sh", "bash", "shell", "console"].contains(&language.trim()) {
+            blocks.push(body);
+        }
+    }
+    blocks
 }
 
 #[test]
-fn commands_are_found_by_what_is_in_them() {
-    let install = block("README.md", "Install", "make install").expect("the way to install");
-    assert!(
-        install.contains("systemctl enable --now pgctl-agent"),
-        "{install}"
-    );
-    assert!(block("README.md", "Install", "make coffee").is_err());
+fn finds_nested_and_unlabeled_shell_blocks() {
+    let page = "```toml\na = 1\n```\n1. Run:\n   ```sh\n   one\n     two\n   ```\n```\nthree\n```\n";
+    assert_eq!(shell_blocks(page), ["one\n  two\n", "three\n"]);
 }

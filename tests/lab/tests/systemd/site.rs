@@ -10,8 +10,9 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 /// What holds the namespaces: when it ends, so do all processes in them, the mounts and the interfaces.
-const HOLDER: &str = "mount -t tmpfs -o size=8g pgctl-site \"$0\" && ip link set lo up && ip link add br0 type bridge && \
-                      ip link set br0 up && echo up && exec >/dev/null && exec sleep infinity";
+const HOLDER: &str = "mount -t tmpfs -o size=16g pgctl-site \"$0\" && ip link set lo up && ip link add br0 type bridge && \
+                      mkdir -m 777 \"$0/shared\" && ip link set br0 up && \
+                      echo up && exec >/dev/null && exec sleep infinity";
 const GROUPS: &str = "/sys/fs/cgroup";
 
 pub struct Site {
@@ -26,11 +27,11 @@ impl Site {
     /// `None`, loudly, where no machine can be booted at all.
     pub fn open() -> Result<Option<Site>> {
         if !nix::unistd::Uid::effective().is_root() {
-            eprintln!("skipped: machines with systemd need root");
+            lab::skip("root", "machines with systemd need root");
             return Ok(None);
         }
         if !Path::new("/usr/bin/systemd-nspawn").exists() {
-            eprintln!("skipped: systemd-nspawn is not installed (scripts/install-deps)");
+            lab::skip("systemd-nspawn", "run scripts/install-deps");
             return Ok(None);
         }
         let disks = tempfile::Builder::new().prefix("pgctl-site-").tempdir()?;
@@ -57,17 +58,15 @@ impl Site {
         if line.trim() != "up" {
             let mut why = String::new();
             holder.stderr.take().context("piped")?.read_to_string(&mut why)?;
-            eprintln!(
-                "skipped: this machine gives no namespaces to boot others in: {}",
-                why.trim()
-            );
+            lab::skip("namespaces", why.trim());
             return Ok(None);
         }
         let init = children_of(holder.id() as i32)
             .first()
             .copied()
             .context("the holder's child")?;
-        let name = format!("pgctl-site-{}", std::process::id());
+        // Unique also among the sites of one process.
+        let name = format!("pgctl-site-{init}");
         Ok(Some(Site {
             holder,
             init,
@@ -92,6 +91,11 @@ impl Site {
             );
         }
         Machine::new(self, number, disk.join("root"))
+    }
+
+    /// The directory that every machine mounts.
+    pub fn shared(&self) -> PathBuf {
+        self.disks.path().join("shared")
     }
 
     /// A command that is run beside the machines, as a child that cannot outlive this process.

@@ -27,9 +27,7 @@ fn written(dir: &Path, edit: impl Fn(String) -> String) -> Result<PathBuf> {
 /// What `systemd-analyze` says; `None`, loudly, where there is none (it needs no running systemd).
 fn analyze(args: &[&str], unit: &Path) -> Result<Option<Output>> {
     if !Path::new("/usr/bin/systemd-analyze").exists() {
-        eprintln!(
-            "SKIPPED: systemd-analyze is not installed, so the unit is not checked (apt-get install systemd)"
-        );
+        lab::skip("systemd-analyze", "install the systemd package");
         return Ok(None);
     }
     let done = Command::new("/usr/bin/systemd-analyze")
