@@ -7,6 +7,11 @@ use crate::output::{self, Format, confirm};
 use crate::session::{Intent, Session};
 use crate::wall_time::{span, utc};
 use proto::rollout::{DirectRequest, HistoryRequest, Limits, RolloutState, Status, StepState};
+use std::time::{Duration, Instant};
+
+/// How long `abort` waits for the cleanup. A longer one continues in the background, in the phase `aborting`.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
+const ABORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Shows the rollout that is under way, or the last one
 #[derive(Debug, clap::Args)]
@@ -58,7 +63,19 @@ pub async fn direct(globals: &Globals, order: &str, undo: bool) -> Result<(), Fa
     };
     let session = globals.session()?;
     let order = async |mut client: agents::Client| client.direct(request.clone()).await;
-    let status = ask(&session, Intent::Write, order).await?;
+    let mut status = ask(&session, Intent::Write, order).await?;
+    // The next rollout is rejected until this one has ended.
+    let began = Instant::now();
+    while status
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.phase == "aborting")
+        && began.elapsed() < ABORT_TIMEOUT
+    {
+        tokio::time::sleep(ABORT_POLL_INTERVAL).await;
+        status = agents::status(&session).await.unwrap_or(status);
+    }
+    session.wait_until_visible().await;
     show(globals.output, &status)
 }
 
