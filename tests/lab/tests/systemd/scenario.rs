@@ -103,8 +103,9 @@ async fn poll(attempt: impl Fn() -> Result<()>) -> Result<()> {
 
 fn run_and_check(machine: &Machine<'_>, step: &Step) -> Result<()> {
     let newest = binaries::newest_postgres()?;
+    // Variables persist between the steps on a machine, as in one shell.
     let script = format!(
-        "cd {SHARED}; NEWEST_BIN_DIR='{}'\n{}",
+        "set -a; touch /variables; . /variables; cd {SHARED}; NEWEST_BIN_DIR='{}'\n{}\nexport -p > /variables",
         newest.display(),
         step.script
     );
