@@ -6,7 +6,7 @@
 //! | Azure | Azurite | `scripts/azurite`, named by PGCTL_TEST_AZURITE |
 //! | Google | `tests/scripted-store` | here: no emulator of its XML interface is to be had as a package |
 //!
-//! `make test-stores` installs both and runs this.
+//! `make test-full AREA=stores` installs both and runs this.
 
 #![cfg(feature = "cloud")]
 

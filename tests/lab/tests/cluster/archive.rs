@@ -146,7 +146,8 @@ impl Rescue {
             Ok(())
         })
         .await;
-        same.with_context(|| self.said())?;
+        same.inspect_err(|error| lab::forbid_retry(error))
+            .with_context(|| self.said())?;
         self.stop()
     }
 

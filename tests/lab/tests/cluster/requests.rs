@@ -9,8 +9,14 @@ use proto::control::{Progress, SwitchoverRequest};
 use std::net::SocketAddr;
 
 /// Sends a switchover to one agent and listens until its outcome.
-async fn switch(agent: SocketAddr, request: &str, to: &str) -> Result<Progress> {
-    let mut client = trust::Connector::new(trust::Trust::default())
+async fn switch(cluster: &Cluster, agent: SocketAddr, request: &str, to: &str) -> Result<Progress> {
+    let secret = cluster.secret.as_deref().context("the cluster has no secret")?;
+    let credentials = trust::Credentials::open(secret, trust::Who::Admin("test".to_owned()))?;
+    let trust = trust::Trust {
+        credentials: Some(credentials.into()),
+        plaintext: false,
+    };
+    let mut client = trust::Connector::new(trust)
         .connect_to(agent)
         .await
         .map(ControlClient::new)?;
@@ -31,16 +37,16 @@ async fn switch(agent: SocketAddr, request: &str, to: &str) -> Result<Progress> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_request_sent_to_two_agents_is_one_switchover() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "twice", |cluster| cluster.timing("lan-fast")).await?;
+    let scene = Scene::start(&lab, "twice", |cluster| cluster).await?;
     let before = epoch(&scene.cluster).await?;
     let to = scene.others[0].clone();
     let address = |name: &str| scene.cluster.node(name).peer_address();
     let (one, other) = tokio::join!(
-        switch(address(&scene.first), "the-same", &to),
-        switch(address(&scene.others[1]), "the-same", &to),
+        switch(&scene.cluster, address(&scene.first), "the-same", &to),
+        switch(&scene.cluster, address(&scene.others[1]), "the-same", &to),
     );
     // And again when it is over, as after a lost answer.
-    let later = switch(address(&to), "the-same", &to).await?;
+    let later = switch(&scene.cluster, address(&to), "the-same", &to).await?;
     for told in [one?, other?, later] {
         let outcome = told.outcome.context("an outcome")?;
         ensure!(outcome.succeeded && outcome.to == to, "{outcome:?}");
