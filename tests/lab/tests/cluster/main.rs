@@ -21,6 +21,7 @@ mod in_place;
 mod in_place_targets;
 mod increments;
 mod lab_defaults;
+mod lifecycle;
 mod logical_slots;
 mod lost_disks;
 mod major_upgrade;
