@@ -1,5 +1,6 @@
 //! Which WAL is there, which is missing, and which of it belongs to a line of history.
 
+use crate::catalogue::Catalogue;
 use crate::envelope::HEADER_MAX;
 use crate::error::Error;
 use crate::given_up::{GivenUp, given_up};
@@ -241,6 +242,32 @@ impl Inventory {
         let gaps = self.unexpected_gaps().into_iter();
         gaps.map(|gap| self.hole(gap.timeline, gap.first, gap.last))
             .collect()
+    }
+
+    /// [`Inventory::holes`] without the WAL that was written before archiving was enabled.
+    #[must_use]
+    pub fn holes_to_report(&self, backups: &[Catalogue]) -> Vec<Hole> {
+        let gaps = self.gaps_to_report(backups.iter());
+        gaps.map(|gap| self.hole(gap.timeline, gap.first, gap.last))
+            .collect()
+    }
+
+    /// Timeline histories also describe WAL that is older than every segment and backup. No restore can need it.
+    pub(crate) fn gaps_to_report<'a>(
+        &self,
+        backups: impl Iterator<Item = &'a Catalogue>,
+    ) -> impl Iterator<Item = Span> {
+        let segments = self
+            .segments
+            .values()
+            .filter_map(|numbers| numbers.first().copied());
+        let oldest = segments
+            .chain(backups.map(|backup| self.number_of(backup.start)))
+            .min();
+        self.unexpected_gaps().into_iter().filter(move |gap| {
+            oldest.is_some_and(|oldest| gap.last >= oldest)
+                || self.hole(gap.timeline, gap.first, gap.last).given_up.is_some()
+        })
     }
 
     /// [`Inventory::holes`] by number.
@@ -487,6 +514,15 @@ pub(crate) mod tests {
         assert_eq!(shown(&nothing.holes()), [], "nothing is known to have been there");
         let all_gone = made_of(&[(2, 10..=10)], &[(2, history)]);
         assert_eq!(shown(&all_gone.holes()), [], "the parent was never archived");
+    }
+
+    #[test]
+    fn wal_from_before_archiving_is_reported_only_if_a_backup_needs_it() {
+        let inventory = made_of(&[(5, 7..=8), (5, 10..=10)], &[(5, &[(1, MIB)])]);
+        assert_eq!(shown(&inventory.holes_to_report(&[])), [(5, 1)]);
+        let mut backup = crate::catalogue::tests::entry("old", 5, 0, 0, 0);
+        backup.start = Lsn(6 * MIB);
+        assert_eq!(shown(&inventory.holes_to_report(&[backup])), [(5, 6), (5, 1)]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::{Archive, ready};
 use crate::wall_time::now;
-use repository::inventory;
+use repository::{inventory, readable_backups};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,12 @@ async fn missing_segments(archive: &Archive) -> Option<u64> {
     for opened in archive.doors.usable(&line).await.0 {
         match inventory(&opened.plain, &line).await {
             Ok(there) => {
-                let here: u64 = there.holes().iter().map(|hole| hole.segments).sum();
+                let (backups, _) = readable_backups(&opened.plain, &line).await.unwrap_or_default();
+                let here: u64 = there
+                    .holes_to_report(&backups)
+                    .iter()
+                    .map(|hole| hole.segments)
+                    .sum();
                 missing = Some(missing.unwrap_or(0) + here);
             }
             Err(error) => tracing::warn!(%error, "could not look for holes in the archive"),

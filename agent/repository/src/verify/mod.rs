@@ -269,7 +269,9 @@ fn look_for_holes(
                 .map(move |span| (span, Some(entry)))
         })
         .flat_map(|(span, entry)| there.gaps(span).into_iter().map(move |gap| (gap, entry)));
-    let holes = there.unexpected_gaps().into_iter().map(|gap| (gap, None));
+    let holes = there
+        .gaps_to_report(wanted.iter().copied())
+        .map(|gap| (gap, None));
     for (gap, entry) in spans.chain(holes.filter(|_| everywhere)) {
         for number in gap.first..=gap.last {
             if entry.is_none() && there.was_given_up(gap.timeline, number) {

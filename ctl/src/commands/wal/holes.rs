@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
 use crate::repositories::{Which, refused};
 use crate::wall_time::utc;
-use repository::{Hole, Inventory, inventory};
+use repository::{Catalogue, Hole, Inventory, inventory};
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -22,7 +22,7 @@ struct Timeline {
     segments: usize,
 }
 
-fn archived(there: &Inventory) -> Archived {
+fn archived(there: &Inventory, backups: &[Catalogue]) -> Archived {
     let timelines = there.segments.iter().filter_map(|(timeline, numbers)| {
         Some(Timeline {
             timeline: timeline.0,
@@ -34,7 +34,7 @@ fn archived(there: &Inventory) -> Archived {
     Archived {
         timelines: timelines.collect(),
         stored_bytes: there.stored_bytes,
-        holes: there.holes(),
+        holes: there.holes_to_report(backups),
     }
 }
 
@@ -46,7 +46,7 @@ pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
     for note in &there.damaged_notes {
         eprintln!("{note} is damaged: what it says was given up is not known (`pgctl backup verify`)");
     }
-    let archived = archived(&there);
+    let archived = archived(&there, &opened.backups().await?);
     match format {
         Format::Json => output::json(&archived)?,
         Format::Table => {
