@@ -54,6 +54,7 @@ async fn lifecycle(major: u32) -> Result<()> {
     let repository = place(&lab)?;
     let mut scene = Scene::start(&lab, &format!("life{major}"), |cluster| {
         cluster
+            .timing("wan")
             .postgres(bin_dir)
             .repository(&repository)
             .rollout_role("app")
