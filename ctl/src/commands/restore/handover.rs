@@ -5,16 +5,19 @@
 
 use super::Planned;
 use super::account::Account;
+use super::recovery_config::AGENT_SETTINGS;
 use crate::failure::Failure;
 use crate::repositories::{Opened, refused};
-use repository::{Placed, RecoveryOrder, RepositoryConfig};
+use repository::{Placed, RecoveryOrder, RepositoryConfig, Target};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// Directory in the data directory. `recovery_end_command` removes it.
 pub(super) const DIRECTORY: &str = "pgctl-recovery";
+/// The first server version with `recovery_prefetch`.
+const PREFETCH_VERSION: u32 = 150_000;
 
 /// The file that `restore_command` reads instead of `node.toml`.
 pub(super) fn config_file(data: &Path) -> PathBuf {
@@ -56,6 +59,9 @@ pub(super) async fn run(
         let order = RecoveryOrder::of(plan, &opened.repository, &opened.line, there);
         let staged = order.stage(&opened.repository, there, &plan.target, entry.stop, &config);
         eprintln!("copied {} WAL segments", Box::pin(staged).await.map_err(refused)?);
+        if plan.target != Target::Latest && entry.server_version >= PREFETCH_VERSION {
+            disable_prefetch(data).map_err(failed)?;
+        }
     }
     // Written last: without this file, an interrupted copy cannot be used for a recovery.
     let file = BTreeMap::from([("archive", BTreeMap::from([("repositories", [config])]))]);
@@ -66,6 +72,15 @@ pub(super) async fn run(
         transfer(account, path).map_err(failed)?;
     }
     Ok(())
+}
+
+/// The prefetcher reads any number of nearly empty segments beyond the target, and would stop at the end of the copy.
+fn disable_prefetch(data: &Path) -> io::Result<()> {
+    let mut file = File::options()
+        .append(true)
+        .create(true)
+        .open(data.join(AGENT_SETTINGS))?;
+    writeln!(file, "recovery_prefetch = 'off'")
 }
 
 fn transfer(account: &Account, path: &Path) -> io::Result<()> {

@@ -17,7 +17,7 @@ const LEFT_OUT: [&str; 4] = [
 ];
 const ORDER: &str = "pgctl.recovery.json";
 /// The file that an agent generates.
-const AGENT_SETTINGS: &str = "pgctl.conf";
+pub(super) const AGENT_SETTINGS: &str = "pgctl.conf";
 
 /// `account` is set if root restores for another account; see [`handover`].
 pub(super) fn configure(

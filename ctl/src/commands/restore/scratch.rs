@@ -158,6 +158,7 @@ impl Drop for Scratch {
             let _ = Command::new("kill")
                 .arg("-QUIT")
                 .arg(server.id().to_string())
+                .stderr(Stdio::null())
                 .status();
             let mut looks = 0;
             while !matches!(server.try_wait(), Ok(Some(_)) | Err(_)) {
