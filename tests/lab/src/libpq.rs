@@ -63,10 +63,27 @@ impl Connection {
     /// # Errors
     /// libpq is not installed, or found no suitable server.
     pub async fn open(target: &Target, application: &str, timeout: Duration) -> Result<Connection> {
+        let connect = |servers: &[SocketAddr], attributes| {
+            Connection::connect(conninfo(servers, attributes, application, timeout))
+        };
+        match target {
+            Target::Hosts(servers) => connect(servers, "read-write").await,
+            Target::One(server) => connect(&[*server], "any").await,
+            Target::AcrossUpgrade(servers) => {
+                let attempts = servers
+                    .iter()
+                    .map(|server| Box::pin(connect(&[*server], "read-write")));
+                let first = futures::future::select_ok(attempts);
+                Ok(first.await?.0)
+            }
+        }
+    }
+
+    async fn connect(conninfo: String) -> Result<Connection> {
         let api = API
             .as_ref()
             .context("could not load libpq.so.5; run scripts/install-deps")?;
-        let conninfo = CString::new(conninfo(target, application, timeout))?;
+        let conninfo = CString::new(conninfo)?;
         let (opened, result) = oneshot::channel();
         thread::Builder::new().name("libpq".to_owned()).spawn(move || {
             let (requests, queue) = mpsc::channel::<Request>();
@@ -119,11 +136,7 @@ impl Drop for Connection {
     }
 }
 
-fn conninfo(target: &Target, application: &str, timeout: Duration) -> String {
-    let (servers, attributes) = match target {
-        Target::Hosts(servers) => (servers.as_slice(), "read-write"),
-        Target::One(server) => (std::slice::from_ref(server), "any"),
-    };
+fn conninfo(servers: &[SocketAddr], attributes: &str, application: &str, timeout: Duration) -> String {
     assert!(!servers.is_empty(), "libpq would connect to its default socket");
     let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");
     // GSSAPI is off because the Kerberos library aborts if a thread uses it while the process exits.

@@ -130,7 +130,7 @@ async fn measure(args: &Args) -> Result<()> {
     };
     let target = match &front {
         Some(front) => Target::One(front.pooler.address),
-        None => Target::Hosts(all.clone()),
+        None => Target::AcrossUpgrade(all.clone()),
     };
     let writer = Writer::start(target, options);
     writer.wait_for_acks(100, DEADLINE).await?;

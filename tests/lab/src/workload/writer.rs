@@ -25,6 +25,9 @@ pub enum Target {
     Hosts(Vec<SocketAddr>),
     /// One address, taken as it is: a proxy, or one server that is watched.
     One(SocketAddr),
+    /// The servers of both clusters of a major upgrade, each tried with a separate libpq call. A host list does not
+    /// work there yet: the inactive cluster rejects clients in `pg_hba.conf`, and libpq then tries no further host.
+    AcrossUpgrade(Vec<SocketAddr>),
 }
 
 /// How the clients behave.

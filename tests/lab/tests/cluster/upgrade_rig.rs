@@ -41,7 +41,7 @@ pub fn clients_of(servers: &[SocketAddr], first: u32) -> Writer {
         first_client: first,
         ..WriterOptions::default()
     };
-    Writer::start(Target::Hosts(servers.to_vec()), options)
+    Writer::start(Target::AcrossUpgrade(servers.to_vec()), options)
 }
 
 pub async fn status(scene: &Scene) -> Result<Value> {
