@@ -165,13 +165,8 @@ fn beside(scene: &Scene) -> String {
     SocketAddr::new(old.ip(), old.port() + 1).to_string()
 }
 
-/// A person reads why something is refused, and tries again.
 async fn take(scene: &Scene, words: &[&str]) -> Result<()> {
-    wait_until(&words.join(" "), RECOVERY, || async {
-        scene.cluster.pgctl_ok(words).await
-    })
-    .await
-    .map(drop)
+    scene.cluster.pgctl_ok(words).await.map(drop)
 }
 
 /// One node after the other.
