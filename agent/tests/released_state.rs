@@ -1,4 +1,4 @@
-//! An agent takes over the state directory of one of commit 0b0d566. `released/README.md` says how that was made.
+//! An agent takes over the state directory of each release. `released/README.md` describes the fixtures.
 
 use agent::consensus::{ConsensusRoom, RaftTiming, StartConfig};
 use agent::incarnation;
@@ -9,8 +9,17 @@ use std::fs;
 use std::path::Path;
 
 #[test]
-fn a_released_agents_state_directory_is_taken_over() {
-    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/state");
+fn the_state_directory_of_0b0d566_is_taken_over() {
+    take_over("tests/released/state");
+}
+
+#[test]
+fn the_state_directory_of_869b924_is_taken_over() {
+    take_over("tests/released/869b924/state");
+}
+
+fn take_over(fixture: &str) {
+    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture);
     let folder = tempfile::tempdir().expect("a folder");
     for file in fs::read_dir(released).expect("the fixture") {
         let file = file.expect("an entry");

@@ -161,6 +161,14 @@ fn whatever_is_new_is_left_out_where_older_agents_read() {
     }
 }
 
+#[test]
+fn no_field_or_variant_of_869b924_is_removed() {
+    let now = shapes_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    let released = include_str!("released/869b924.txt").lines();
+    let removed: Vec<&str> = released.filter(|name| !now.contains_key(*name)).collect();
+    assert!(removed.is_empty(), "released agents write {removed:?}");
+}
+
 fn type_of(name: &str) -> &str {
     name.split(['.', ':']).next().unwrap_or_default()
 }

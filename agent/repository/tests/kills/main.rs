@@ -116,15 +116,17 @@ fn copy(from: &Path, to: &Path) {
 /// `released/README.md` says how it was made.
 #[tokio::test]
 async fn a_repository_of_the_released_version_is_whole() {
+    check_released("tests/released/world").await;
+    check_released("tests/released/869b924").await;
+}
+
+async fn check_released(fixture: &str) {
     let folder = quick_folder();
     let world = World(folder.path().to_owned());
-    copy(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/world"),
-        &world.0,
-    );
+    copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture), &world.0);
     let made = material::noted::<String>(&world.read_notes(), "made");
-    assert_eq!(made.len(), 1);
-    exam::examine(&world, true, "commit 0b0d566").await;
+    assert!(!made.is_empty(), "{fixture} has no backup");
+    exam::examine(&world, true, fixture).await;
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What agents of commit 0b0d566 have written (`agent/tests/released`) is read whole, and would be written again as they did.
+//! Raft files written by released agents (`agent/tests/released`) are read completely and written back unchanged.
 
 use super::content::LogContent;
 use super::frame::{self, At, HEADER_LEN};
@@ -11,10 +11,11 @@ use proto::peer::{Batch, entry, record};
 use serde_json::Value;
 use std::path::Path;
 
-fn fixture(name: &str) -> Vec<u8> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/released")
-        .join(name);
+/// The fixture directories of 0b0d566 and 869b924.
+const RELEASES: [&str; 2] = ["tests/released", "tests/released/869b924"];
+
+fn fixture(release: &str, name: &str) -> Vec<u8> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(release).join(name);
     std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
@@ -40,7 +41,11 @@ fn commands(log: &[u8]) -> Vec<Vec<u8>> {
 
 #[test]
 fn every_command_of_a_released_log_is_read_and_nothing_of_it_is_lost() {
-    let log = fixture(&format!("state/{LOG_FILE}"));
+    RELEASES.into_iter().for_each(check_log);
+}
+
+fn check_log(release: &str) {
+    let log = fixture(release, &format!("state/{LOG_FILE}"));
     let commands = commands(&log);
     assert!(commands.len() > 10, "only {}", commands.len());
     for command in &commands {
@@ -64,7 +69,7 @@ fn every_command_of_a_released_log_is_read_and_nothing_of_it_is_lost() {
             }
         }
     }
-    let told = json(&fixture("status.json"));
+    let told = json(&fixture(release, "status.json"));
     assert_eq!(told["epoch"], state.epoch.0);
     assert_eq!(told["timeline"], state.timeline.0);
     assert_eq!(
@@ -89,7 +94,11 @@ fn every_command_of_a_released_log_is_read_and_nothing_of_it_is_lost() {
 
 #[test]
 fn the_state_in_a_released_snapshot_is_read_and_would_be_written_again_the_same() {
-    let snapshot = snapshot_file::read(&fixture(SNAPSHOT_FILE), SNAPSHOT_FILE).expect("it is whole");
+    RELEASES.into_iter().for_each(check_snapshot);
+}
+
+fn check_snapshot(release: &str) {
+    let snapshot = snapshot_file::read(&fixture(release, SNAPSHOT_FILE), SNAPSHOT_FILE).expect("it is whole");
     let state = wire::state_in(&snapshot.snapshot).expect("it is understood");
     assert!(state.epoch.0 > 1 && state.members.len() == 3);
     assert_eq!(json(&wire::to_json(&state)), json(&snapshot.snapshot));

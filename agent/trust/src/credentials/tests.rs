@@ -71,6 +71,21 @@ async fn agents_and_admins_of_one_secret_know_each_other() {
     assert_eq!(caller.to_string(), "annb (admin)");
 }
 
+/// `tests/released/README.md` describes the fixtures.
+#[tokio::test]
+async fn credentials_of_released_commit_869b924_are_accepted() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/869b924");
+    let server = agent(&dir.join("cluster.key"));
+    // Clients have stored this CA certificate as their `sslrootcert`.
+    let ca = fs::read_to_string(dir.join("server-ca.crt")).expect("readable");
+    assert_eq!(server.authorities_of_servers(), ca);
+    for role in ["viewer", "operator", "admin"] {
+        let client = admin(&dir.join(format!("{role}.access")));
+        let caller = meet(&client, &server).await.expect("accepted");
+        assert_eq!(caller.to_string(), format!("ann ({role})"));
+    }
+}
+
 /// Files of an authority of people's own, with a certificate of that name.
 fn pki(
     files: &Files,
