@@ -7,7 +7,7 @@ use crate::model::{Act, Name, Statement, TableAction};
 use crate::read::{Script, script};
 use crate::rules;
 use crate::suppression::{Suppression, mistake, of_file, of_statement};
-use crate::text::{Holds, Runner, runner};
+use crate::text::{Holds, Runner, line_ending, runner};
 use crate::verdict::{Circumstances, Finding, LockMode, Severity, Verdict, judge};
 use points::Points;
 use serde::Deserialize;
@@ -550,12 +550,13 @@ fn concurrent(act: &Act) -> bool {
 pub fn fixed(text: &str, file: &JudgedFile) -> (String, usize) {
     let mut out = String::new();
     let (mut at, mut count) = (0, 0);
+    let newline = line_ending(text);
     for judged in &file.statements {
         let (Some(steps), false) = (&judged.verdict.fix, judged.verdict.findings.is_empty()) else {
             continue;
         };
         out.push_str(text.get(at..judged.statement.start).unwrap_or_default());
-        out.push_str(&steps.join("\n"));
+        out.push_str(&steps.join(newline));
         at = judged.statement.end;
         count += 1;
     }

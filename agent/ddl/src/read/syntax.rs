@@ -2,6 +2,7 @@
 
 use super::words::{Word, WordKind};
 use crate::model::is_reserved;
+use crate::text::line_breaks;
 use squawk_syntax::{SourceFile, SyntaxKind};
 
 /// The most words of a statement that are given to the parser: it calls itself once for each level of nesting, and
@@ -119,7 +120,7 @@ fn word_at(sql: &str, at: usize) -> Option<(usize, usize)> {
 }
 
 fn trouble(sql: &str, at: usize, message: &str) -> Trouble {
-    let line_offset = sql.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count();
+    let line_offset = line_breaks(sql.as_bytes(), 0..at);
     let near: String = sql
         .get(at..)
         .unwrap_or_default()

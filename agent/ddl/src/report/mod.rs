@@ -3,6 +3,7 @@
 use crate::lint::{Judged, JudgedFile, Remark};
 use crate::model::{Act, Name};
 use crate::rules;
+use crate::text::{NEWLINE, lines};
 use crate::verdict::Severity;
 use serde_json::{Map, Value, json};
 use std::fmt::Write;
@@ -109,7 +110,7 @@ fn statement_text(out: &mut String, file: &JudgedFile, judged: &Judged) {
     if verdict.findings.is_empty() {
         return;
     }
-    let first = judged.statement.sql.lines().next().unwrap_or_default();
+    let first = judged.statement.sql.split(NEWLINE).next().unwrap_or_default();
     let _ = writeln!(out, "{}:{}: {first}", file.path, judged.statement.line);
     let locks: Vec<String> = verdict
         .locks
@@ -136,7 +137,7 @@ fn statement_text(out: &mut String, file: &JudgedFile, judged: &Judged) {
         );
         if !finding.safe.is_empty() {
             let _ = writeln!(out, "    safer:");
-            for line in finding.safe.lines() {
+            for line in lines(&finding.safe).map(|line| line.trim_end_matches(NEWLINE)) {
                 let _ = writeln!(out, "      {line}");
             }
         }

@@ -1,5 +1,6 @@
 //! What encodings a file of SQL may have.
 
+use super::line_breaks;
 use thiserror::Error;
 
 /// The longest file that is read, bytes. A longer one is a dump of data, not a change of a schema.
@@ -89,7 +90,7 @@ fn utf16(bytes: &[u8], unit: impl Fn([u8; 2]) -> u16) -> Result<String, Unreadab
 }
 
 fn line_of(bytes: &[u8], offset: usize) -> usize {
-    1 + bytes[..offset].iter().filter(|byte| **byte == b'\n').count()
+    1 + line_breaks(bytes, 0..offset)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! How tools of migration name their files, and how they mark the way back in them: goose, dbmate, sql-migrate, node-pg-migrate, shmig,
 //! MyBatis, tern, golang-migrate, sqlx, Diesel, Flyway, yoyo, Sqitch.
 
+use super::{NEWLINE, lines};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
@@ -32,7 +33,7 @@ pub fn forward(script: &str) -> (Cow<'_, str>, Vec<usize>) {
     let mut kept = String::new();
     let mut marks = Vec::new();
     let mut back = false;
-    for (number, line) in script.split_inclusive('\n').enumerate() {
+    for (number, line) in lines(script).enumerate() {
         if is_mark(line, &BACK) {
             if !back {
                 marks.push(number + 1);
@@ -42,7 +43,11 @@ pub fn forward(script: &str) -> (Cow<'_, str>, Vec<usize>) {
             back = false;
         }
         if back {
-            kept.extend(line.bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' }));
+            kept.extend(
+                line.bytes()
+                    .map(char::from)
+                    .map(|c| if NEWLINE.contains(&c) { c } else { ' ' }),
+            );
         } else {
             kept.push_str(line);
         }
@@ -111,7 +116,7 @@ pub fn order(left: &str, right: &str) -> Ordering {
 pub fn sqitch_order(plan: &str) -> Vec<String> {
     let mut order: Vec<String> = Vec::new();
     let mut tag = "";
-    for line in plan.lines().map(str::trim) {
+    for line in lines(plan).map(str::trim) {
         if line.is_empty() || line.starts_with(['%', '#']) {
             continue;
         }

@@ -91,8 +91,7 @@ const OFF: [&str; 3] = ["no-transaction", "atlas:txmode none", "evolve-tx-off"];
 /// The tool that runs a file in a transaction; `None` where none is known to.
 #[must_use]
 pub fn runner(path: &str, text: &str) -> Option<Runner> {
-    let comments: Vec<String> = text
-        .lines()
+    let comments: Vec<String> = super::lines(text)
         .filter_map(|line| line.trim_start().strip_prefix("--"))
         .map(|comment| {
             let bare = comment.trim_matches(|c: char| c == '-' || c.is_whitespace());

@@ -1,5 +1,7 @@
 //! Cuts a script into statements the way psql does, so that a broken one does not spoil the next.
 
+use super::{NEWLINE, line_breaks, lines};
+
 /// A part of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece<'a> {
@@ -77,16 +79,13 @@ impl<'a> Splitter<'a> {
     /// Goes on to `to`, counting lines.
     fn go(&mut self, to: usize) {
         let to = to.min(self.script.len());
-        self.line += self.script.as_bytes()[self.at..to]
-            .iter()
-            .filter(|byte| **byte == b'\n')
-            .count();
+        self.line += line_breaks(self.script.as_bytes(), self.at..to);
         self.at = to;
     }
 
     fn line_end(&self) -> usize {
         self.rest()
-            .find('\n')
+            .find(NEWLINE)
             .map_or(self.script.len(), |end| self.at + end)
     }
 
@@ -204,7 +203,7 @@ impl<'a> Splitter<'a> {
         if !inside
             && self.comments.is_empty()
             && let Some(last) = self.pieces.last_mut()
-            && !self.script[last.end.min(self.at)..self.at].contains('\n')
+            && !self.script[last.end.min(self.at)..self.at].contains(NEWLINE)
         {
             last.comments.push(comment);
             return;
@@ -257,22 +256,27 @@ impl<'a> Splitter<'a> {
             comments: std::mem::take(&mut self.comments),
         });
         self.go(end);
+        let command = self.script[start..end].to_ascii_lowercase();
+        let words: Vec<String> = command
+            .split([' ', '\t', ';'])
+            .filter(|word| !word.is_empty())
+            .map(str::to_owned)
+            .collect();
+        if command.starts_with("\\copy") && copies_from_stdin(&words) {
+            self.skip_rows();
+        }
     }
 
     /// The rows of a COPY end with `\.` on a line of its own.
     fn skip_rows(&mut self) {
-        let mut at = self.line_end();
-        while at < self.script.len() {
-            let begin = at + 1;
-            let end = self.script[begin..]
-                .find('\n')
-                .map_or(self.script.len(), |end| begin + end);
-            at = end;
-            if self.script[begin..end].trim_end() == "\\." {
+        self.go(self.line_end());
+        for row in lines(self.rest()) {
+            if row.trim_end() == "\\." {
+                self.go(self.line_end());
                 break;
             }
+            self.go(self.at + row.len());
         }
-        self.go(at);
     }
 
     fn unended(mut self, what: &'static str, reading: Option<Reading>) -> Vec<Piece<'a>> {

@@ -3,7 +3,7 @@
 use crate::failure::Failure;
 use crate::output::plain;
 use ddl::lint::LEFT_OUT;
-use ddl::text::{forward, order, sqitch_order, takes_back};
+use ddl::text::{forward, lines, order, sqitch_order, takes_back};
 use std::collections::{BTreeSet, HashMap};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -98,7 +98,7 @@ fn runs_alone(script: &Path) -> bool {
     ];
     beside.iter().any(|(path, off)| {
         std::fs::read_to_string(path).is_ok_and(|text| {
-            text.lines().any(|line| {
+            lines(&text).any(|line| {
                 let bare: String = line.chars().filter(|c| !c.is_whitespace()).collect();
                 bare.to_ascii_lowercase().starts_with(off)
             })
