@@ -1,7 +1,7 @@
 //! What a schema is after a statement. It is only as exact as the judgement of later statements needs.
 
 use super::{Catalog, Domain, Index, Kind, Names, Sequence, Table, Trigger};
-use crate::model::{Act, DomainAct, DroppedKind, IndexAct, Name, TypeAct};
+use crate::model::{Act, DomainAct, DroppedKind, IndexAct, Name, TypeAct, identifier};
 
 impl Catalog {
     /// Takes over what a statement does to the schema.
@@ -214,7 +214,7 @@ impl Catalog {
                     .trim_matches(['\'', '"']);
                 let plain =
                     first.is_empty() || first == "public" || first == "default" || first == "pg_catalog";
-                self.search_path = (!plain).then(|| first.to_owned());
+                self.search_path = (!plain).then(|| identifier::truncate(first).to_owned());
             }
             _ => {}
         }

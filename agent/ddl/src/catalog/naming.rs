@@ -1,11 +1,8 @@
 //! The names that PostgreSQL gives to constraints and indexes that have none.
 
 use super::Catalog;
-use crate::model::{Constraint, ConstraintKind, Name};
+use crate::model::{Constraint, ConstraintKind, Name, identifier};
 use crate::read::key_parts;
-
-/// The longest name, bytes.
-const NAME_MAX: usize = 63;
 
 /// Names that a statement takes or gives free before the catalogue knows of it.
 #[derive(Debug, Clone, Default)]
@@ -88,9 +85,9 @@ impl Catalog {
 }
 
 /// The parts with `_` between them, the longer of the first two cut until it fits.
-fn object_name(first: &str, second: &str, label: &str) -> String {
+pub(super) fn object_name(first: &str, second: &str, label: &str) -> String {
     let separators = if second.is_empty() { 1 } else { 2 };
-    let room = NAME_MAX.saturating_sub(label.len() + separators);
+    let room = identifier::MAX_BYTES.saturating_sub(label.len() + separators);
     let (mut one, mut two) = (first.len(), second.len());
     while one + two > room {
         if one > two {
@@ -99,20 +96,12 @@ fn object_name(first: &str, second: &str, label: &str) -> String {
             two -= 1;
         }
     }
-    let (first, second) = (cut(first, one), cut(second, two));
+    let (first, second) = (identifier::clip(first, one), identifier::clip(second, two));
     if second.is_empty() {
         format!("{first}_{label}")
     } else {
         format!("{first}_{second}_{label}")
     }
-}
-
-/// The first `bytes` of a text, and no half letter.
-fn cut(text: &str, bytes: usize) -> &str {
-    let end = (0..=bytes.min(text.len()))
-        .rev()
-        .find(|at| text.is_char_boundary(*at));
-    &text[..end.unwrap_or_default()]
 }
 
 #[cfg(test)]

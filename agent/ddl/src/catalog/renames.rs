@@ -79,9 +79,13 @@ impl Catalog {
                         && parent_columns.iter().any(|column| column == from)
                     {
                         in_names(parent_columns.iter_mut(), from, to);
-                        let (own, behind) = constraint
-                            .body
-                            .split_at(constraint.body.to_lowercase().find("references").unwrap_or(0));
+                        let (own, behind) = constraint.body.split_at(
+                            constraint
+                                .body
+                                .to_ascii_lowercase()
+                                .find("references")
+                                .unwrap_or(0),
+                        );
                         constraint.body = format!("{own}{}", renamed(behind, from, to));
                     }
                 }
@@ -149,7 +153,7 @@ fn point_at(table: &mut Table, from: &Name, to: &Name) {
             && parent == from
         {
             parent.clone_from(to);
-            if let Some(at) = constraint.body.to_lowercase().find("references") {
+            if let Some(at) = constraint.body.to_ascii_lowercase().find("references") {
                 let behind = at + "references".len();
                 let rest = constraint.body[behind..].trim_start();
                 let end = rest
@@ -164,7 +168,7 @@ fn point_at(table: &mut Table, from: &Name, to: &Name) {
 fn in_constraint(constraint: &mut Constraint, from: &str, to: &str) {
     let before = constraint
         .body
-        .to_lowercase()
+        .to_ascii_lowercase()
         .find("references")
         .unwrap_or(constraint.body.len());
     let (own, behind) = constraint.body.split_at(before);

@@ -1,5 +1,6 @@
 //! What a table and its columns are after a statement.
 
+use super::naming::object_name;
 use super::{Catalog, Index, Kind, Names, Sequence, Table};
 use crate::model::{
     Act, AlteredKind, Column, Constraint, ConstraintKind, DroppedKind, Name, SequenceAct, TableAction,
@@ -66,7 +67,7 @@ impl Catalog {
             self.add_constraint(table, constraint);
         }
         if column.ty.is_serial() || column.generated == Some(crate::model::Generated::Identity) {
-            let sequence = table.beside(format!("{}_{}_seq", table.name, column.name));
+            let sequence = table.beside(object_name(&table.name, &column.name, "seq"));
             self.sequences.insert(
                 sequence,
                 Sequence {
@@ -173,7 +174,7 @@ impl Catalog {
                 known.constraints.retain(|constraint| !constraint.is_of(column));
             }
             TableAction::SetNotNull(column) => known.constraints.push(Constraint {
-                name: Some(format!("{}_{column}_not_null", table.name)),
+                name: Some(object_name(&table.name, column, "not_null")),
                 kind: ConstraintKind::NotNull {
                     column: column.clone(),
                 },

@@ -1,6 +1,6 @@
 //! Reads what is wanted: a script of ALTER TABLE, as it would be written for a table that nobody uses.
 
-use crate::model::{Act, AlteredKind, Name, Statement, TableAction, TablePart};
+use crate::model::{Act, AlteredKind, Name, Statement, TableAction, TablePart, identifier};
 use crate::read::script;
 use std::collections::BTreeMap;
 
@@ -155,11 +155,7 @@ fn take_down(wanted: &mut TableChange, rest: &str) -> Result<(), String> {
     let (column, value) = rest
         .split_once('=')
         .ok_or_else(|| format!("write -- {DOWN} COLUMN = EXPRESSION"))?;
-    let column = column.trim();
-    let column = match column.strip_prefix('"').and_then(|name| name.strip_suffix('"')) {
-        Some(name) => name.replace("\"\"", "\""),
-        None => column.to_lowercase(),
-    };
+    let column = identifier::fold(column.trim());
     let value = value.trim().trim_end_matches(';').trim();
     if column.is_empty() || value.is_empty() {
         return Err(format!("write -- {DOWN} COLUMN = EXPRESSION"));

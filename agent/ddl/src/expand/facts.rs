@@ -1,7 +1,7 @@
 //! What the server says of tables and versions, for expansions.
 
 use super::Expansion;
-use crate::model::quote;
+use crate::model::{identifier, quote};
 use serde::{Deserialize, Serialize};
 
 /// The question for [`Facts`]: `:tables` stands for an array of texts, `:role` for a text.
@@ -218,10 +218,9 @@ impl TriggerFacts {
     /// Whether its function has such a word in it.
     #[must_use]
     pub fn names(&self, word: &str) -> bool {
-        let part = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
         self.source
-            .split(|c| !part(c))
-            .any(|found| found == word || found.to_lowercase() == word)
+            .split(|c| !identifier::is_part(c))
+            .any(|found| identifier::truncate(found) == word || identifier::fold(found) == word)
     }
 }
 

@@ -4,13 +4,11 @@ use super::change::{Change, ColumnChange, TableChange};
 use super::facts::{ColumnFacts, ConstraintFacts, Facts, IndexFacts, State, TableFacts, Version};
 use super::words::renamed;
 use super::{Column, Constraint, Expansion, Identity, Index, Key, Shadow, Table, literal};
-use crate::model::{Name, quote};
+use crate::model::{Name, identifier, quote};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The longest name that a version may have, bytes: it is part of other names.
 const VERSION_MAX: usize = 40;
-/// The longest name of anything, bytes.
-const NAME_MAX: usize = 63;
 /// How shadow columns, and what is built on them, are named until they take the place of what they are for.
 const PREFIX: &str = "pgctl_new_";
 
@@ -523,9 +521,5 @@ pub(super) fn free(name: &str, taken: &mut Vec<String>) -> String {
 
 /// As much of a name as a name can be.
 fn fitted(name: &str) -> String {
-    let mut end = name.len().min(NAME_MAX);
-    while !name.is_char_boundary(end) {
-        end -= 1;
-    }
-    name[..end].to_owned()
+    identifier::truncate(name).to_owned()
 }

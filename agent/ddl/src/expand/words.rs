@@ -1,6 +1,6 @@
 //! An expression, as the server writes it, with other names for its columns.
 
-use crate::model::quote;
+use crate::model::{identifier, quote};
 
 /// `sql` with each column that `other` knows under its other name. Strings, functions, types behind `::`, collations, and names
 /// behind a dot stay; so does what is written in a way that the server does not write.
@@ -12,7 +12,7 @@ pub fn renamed(sql: &str, mut other: impl FnMut(&str) -> Option<String>) -> Stri
         let length = match first {
             '\'' => string(rest),
             '"' => quoted(rest),
-            c if c.is_alphabetic() || c == '_' => {
+            c if identifier::is_start(c) => {
                 let word = name(rest);
                 if word == 1 && matches!(first, 'e' | 'E') && rest[1..].starts_with('\'') {
                     1 + escaped(&rest[1..])
@@ -25,8 +25,8 @@ pub fn renamed(sql: &str, mut other: impl FnMut(&str) -> Option<String>) -> Stri
         };
         let (word, behind) = rest.split_at(length);
         let folded = match first {
-            '"' if length > 1 && word.ends_with('"') => Some(word[1..length - 1].replace("\"\"", "\"")),
-            c if (c.is_alphabetic() || c == '_') && !word.ends_with('\'') => Some(word.to_lowercase()),
+            '"' if length > 1 && word.ends_with('"') => Some(identifier::fold(word)),
+            c if identifier::is_start(c) && !word.ends_with('\'') => Some(identifier::fold(word)),
             _ => None,
         };
         let free = !before.ends_with('.')
@@ -86,8 +86,7 @@ fn quoted(text: &str) -> usize {
 }
 
 fn name(text: &str) -> usize {
-    text.find(|c: char| !(c.is_alphanumeric() || c == '_' || c == '$'))
-        .unwrap_or(text.len())
+    text.find(|c: char| !identifier::is_part(c)).unwrap_or(text.len())
 }
 
 fn number(text: &str) -> usize {

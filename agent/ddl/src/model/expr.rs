@@ -1,3 +1,4 @@
+use super::identifier;
 use std::collections::BTreeSet;
 
 /// What the text of a view or function mentions, for whoever asks what it may look at.
@@ -17,7 +18,7 @@ impl Body {
         let words: BTreeSet<String> = lower
             .split(|c: char| !c.is_alphanumeric() && c != '_')
             .filter(|word| !word.is_empty())
-            .map(str::to_owned)
+            .map(|word| identifier::truncate(word).to_owned())
             .collect();
         Body {
             hidden: words.contains("execute") || !matches!(language, "sql" | "plpgsql"),
@@ -70,13 +71,15 @@ impl Expr {
     /// Whether it is `column IS NOT NULL`.
     #[must_use]
     pub fn is_not_null_test_of(&self, column: &str) -> bool {
-        let bare = |text: &str| {
-            let kept = text
-                .chars()
-                .filter(|c| !c.is_whitespace() && !matches!(c, '(' | ')' | '"'));
-            kept.collect::<String>().to_lowercase()
-        };
+        let padding = |c: char| c.is_ascii_whitespace() || matches!(c, '(' | ')');
+        let operand = ["null", "not", "is"]
+            .iter()
+            .try_fold(self.sql.as_str(), |sql, keyword| {
+                let sql = sql.trim_end_matches(padding);
+                let (rest, last) = sql.split_at_checked(sql.len().checked_sub(keyword.len())?)?;
+                last.eq_ignore_ascii_case(keyword).then_some(rest)
+            });
         matches!(self.names.as_slice(), [name, _, _, _] if name == column)
-            && bare(&self.sql) == bare(&format!("{column} IS NOT NULL"))
+            && operand.is_some_and(|operand| identifier::names(operand.trim_matches(padding), column))
     }
 }

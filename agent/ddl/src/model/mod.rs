@@ -2,6 +2,7 @@
 
 mod act;
 mod expr;
+pub(crate) mod identifier;
 mod name;
 mod table;
 mod type_name;

@@ -1,3 +1,4 @@
+use super::identifier;
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -137,19 +138,13 @@ pub fn renamed(sql: &str, from: &str, to: &str) -> String {
     let mut out = String::new();
     let mut rest = sql;
     while let Some(first) = rest.chars().next() {
-        let is_word = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
         let length = match first {
             '\'' | '"' => rest[1..].find(first).map_or(rest.len(), |end| end + 2),
-            c if is_word(c) => rest.find(|c| !is_word(c)).unwrap_or(rest.len()),
+            c if identifier::is_part(c) => rest.find(|c| !identifier::is_part(c)).unwrap_or(rest.len()),
             c => c.len_utf8(),
         };
         let (word, behind) = rest.split_at(length);
-        let same = match first {
-            '"' => word.trim_matches('"') == from,
-            '\'' => false,
-            _ => word.to_lowercase() == from,
-        };
-        if same {
+        if first != '\'' && identifier::fold(word) == from {
             out.push_str(&quote(to));
         } else {
             out.push_str(word);

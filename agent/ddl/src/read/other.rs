@@ -1,7 +1,7 @@
 //! Queries, the session, sequences, types, domains, publications.
 
 use super::calls::calls;
-use super::words::Cursor;
+use super::words::{Cursor, WordKind};
 use crate::model::{Act, DomainAct, Name, SequenceAct, TypeAct};
 
 impl Cursor<'_, '_> {
@@ -164,7 +164,13 @@ impl Cursor<'_, '_> {
                 self.eat_any(&["to", "="]);
                 name
             };
-            let value = self.text(self.rest()).trim_matches('\'').to_owned();
+            let mut value = self.text(self.rest()).trim_matches('\'').to_owned();
+            if name == "search_path"
+                && let Some(first) = self.peek()
+                && first.kind == WordKind::Plain
+            {
+                value.replace_range(..first.text.len(), &first.folded);
+            }
             return Some(Act::Set { name, value, local });
         }
         if self.eat("reset") {

@@ -1,7 +1,7 @@
 //! The parser behind a wall: squawk's, pinned to the letter, for its grammar of PostgreSQL 19 and its tolerance.
 
 use super::words::{Word, WordKind};
-use crate::model::is_reserved;
+use crate::model::{identifier, is_reserved};
 use crate::text::line_breaks;
 use squawk_syntax::{SourceFile, SyntaxKind};
 
@@ -53,6 +53,7 @@ pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
         let end = usize::from(token.text_range().end());
         if let Some(text) = sql.get(start..end) {
             words.push(Word::new(text, start));
+            merge_uescape(sql, &mut words);
         }
     }
     if words.iter().all(|word| word.kind == WordKind::Symbol) {
@@ -62,6 +63,20 @@ pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
         });
     }
     Ok(words)
+}
+
+/// Merges a trailing `U&"name" UESCAPE 'c'` into one identifier.
+fn merge_uescape<'a>(sql: &'a str, words: &mut Vec<Word<'a>>) {
+    if let [.., name, keyword, literal] = words.as_mut_slice()
+        && name.kind == WordKind::Quoted
+        && keyword.is("uescape")
+        && literal.kind == WordKind::String
+        && let Some(escape) = literal.text.chars().nth_back(1)
+    {
+        name.folded = identifier::fold_with_escape(name.text, escape);
+        name.text = &sql[name.start..literal.end()];
+        words.truncate(words.len() - 2);
+    }
 }
 
 /// The most words of a statement that are tried as names.

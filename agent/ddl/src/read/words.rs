@@ -1,7 +1,7 @@
 //! The words of a statement, and a cursor over them.
 
 use super::calls::calls;
-use crate::model::Expr;
+use crate::model::{Expr, identifier};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WordKind {
@@ -34,14 +34,11 @@ impl<'a> Word<'a> {
             'u' | 'U' if text[1..].starts_with("&'") => WordKind::String,
             'u' | 'U' if text[1..].starts_with("&\"") => WordKind::Quoted,
             c if c.is_ascii_digit() => WordKind::Number,
-            c if c.is_alphabetic() || c == '_' => WordKind::Plain,
+            c if identifier::is_start(c) => WordKind::Plain,
             _ => WordKind::Symbol,
         };
         let folded = match kind {
-            WordKind::Quoted => text
-                .trim_start_matches(['u', 'U', '&'])
-                .trim_matches('"')
-                .replace("\"\"", "\""),
+            WordKind::Plain | WordKind::Quoted => identifier::fold(text),
             _ => text.to_ascii_lowercase(),
         };
         Word {

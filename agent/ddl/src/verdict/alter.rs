@@ -4,7 +4,7 @@ use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusi
 use super::recipe::{IN_TRANSACTION, Instead, Recipe, leaves_alone, names_of};
 use super::retype::SIDE_BY_SIDE;
 use super::{Judge, LockMode, Severity, left_as_it_is};
-use crate::model::{Act, AlteredKind, ConstraintKind, Name, TableAction, TablePart, quote};
+use crate::model::{Act, AlteredKind, ConstraintKind, Name, TableAction, TablePart, identifier, quote};
 
 /// What one action does to its table.
 pub(super) struct Effect {
@@ -289,7 +289,7 @@ impl Judge<'_> {
                 let safe = format!(
                     "{SIDE_BY_SIDE}\n-- By hand: a view serves both names while programs move over.\n\
                      CREATE VIEW {} AS SELECT *, {} AS {} FROM {table};",
-                    table.beside(format!("{}_with_{to}", table.name)),
+                    table.beside(identifier::with_suffix(&table.name, &format!("_with_{to}"))),
                     quote(from),
                     quote(to)
                 );
@@ -323,7 +323,7 @@ impl Judge<'_> {
                 let safe = format!(
                     "-- A new table beside it, filled in batches and swapped in one short transaction.\n\
                      CREATE TABLE {} (LIKE {table} INCLUDING ALL);",
-                    table.beside(format!("{}_new", table.name))
+                    table.beside(identifier::with_suffix(&table.name, "_new"))
                 );
                 self.danger(table, "H51", message, safe);
                 Effect::rewriting()

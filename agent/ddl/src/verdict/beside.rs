@@ -2,7 +2,7 @@
 
 use super::Judge;
 use super::retype::SIDE_BY_SIDE;
-use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, quote};
+use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, identifier, quote};
 
 /// Stands before an UPDATE of all rows.
 const IN_BATCHES: &str = "-- in batches, each committed:";
@@ -125,7 +125,7 @@ impl Judge<'_> {
             || format!("{}::{}", quote(column), ty.without_serial()),
             |expr| expr.sql.clone(),
         );
-        let new = format!("{column}_new");
+        let new = identifier::with_suffix(column, "_new");
         let collation = collation.map_or_else(String::new, |collation| format!(" COLLATE {collation}"));
         let mut steps = vec![
             SIDE_BY_SIDE.to_owned(),
@@ -156,7 +156,7 @@ impl Judge<'_> {
         else {
             return String::new();
         };
-        let new = format!("{column}_new");
+        let new = identifier::with_suffix(column, "_new");
         let mut steps = vec![self.alter(table, &[format!("ADD COLUMN {} {ty}", quote(&new))])];
         steps.extend(self.kept_by_trigger(table, &new, &value.sql));
         steps.push(filling(table, &quote(&new), &value.sql));
@@ -167,7 +167,7 @@ impl Judge<'_> {
     }
 
     fn swapped(&self, table: &Name, column: &str, new: &str) -> Vec<String> {
-        let (old, column) = (quote(&format!("{column}_old")), quote(column));
+        let (old, column) = (quote(&identifier::with_suffix(column, "_old")), quote(column));
         vec![
             "-- in one short transaction, with a lock_timeout:".to_owned(),
             format!("ALTER TABLE {table} RENAME COLUMN {column} TO {old};"),

@@ -6,7 +6,7 @@ use super::lock::LockMode::{
 };
 use super::recipe::{Instead, Recipe};
 use super::{Judge, Severity};
-use crate::model::{Constraint, ConstraintKind, Name, quote, quoted};
+use crate::model::{Constraint, ConstraintKind, Name, identifier, quote, quoted};
 
 impl Judge<'_> {
     pub(super) fn add_constraint(&mut self, table: &Name, constraint: &Constraint) -> Effect {
@@ -94,7 +94,7 @@ impl Judge<'_> {
                 );
                 let safe = format!(
                     "CREATE TABLE {} (LIKE {table} INCLUDING ALL); -- the constraint on this one; fill it in batches, swap",
-                    table.beside(format!("{}_new", table.name))
+                    table.beside(identifier::with_suffix(&table.name, "_new"))
                 );
                 self.danger(table, "H44", message, safe);
                 Effect::scanning(AccessExclusive)

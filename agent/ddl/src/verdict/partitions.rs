@@ -5,7 +5,7 @@ use super::alter::Effect;
 use super::bound::{Bound, Rows, same_condition};
 use super::lock::LockMode::{AccessExclusive, ShareUpdateExclusive};
 use super::recipe::{Instead, Recipe};
-use crate::model::{ConstraintKind, Expr, Name, TypeName, quote};
+use crate::model::{ConstraintKind, Expr, Name, TypeName, identifier, quote};
 
 impl Judge<'_> {
     pub(super) fn attach(&mut self, table: &Name, child: &Name, bound: &str) -> Effect {
@@ -129,7 +129,14 @@ impl Judge<'_> {
             .unwrap_or_default();
         inner
             .split(',')
-            .map(|name| name.trim().trim_matches('"').to_owned())
+            .map(|key| {
+                let (key, name) = (key.trim(), identifier::fold(key.trim()));
+                if identifier::names(key, &name) {
+                    name
+                } else {
+                    key.trim_matches('"').to_owned()
+                }
+            })
             .filter(|name| !name.is_empty())
             .collect()
     }

@@ -3,7 +3,7 @@
 use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::{Judge, Severity};
 use crate::catalog::key_names;
-use crate::model::{Act, ConstraintKind, DroppedKind, Name, Statement, quote};
+use crate::model::{Act, ConstraintKind, DroppedKind, Name, Statement, identifier, quote};
 use crate::read::{concurrently as concurrently_built, without_if_not_exists};
 
 impl Judge<'_> {
@@ -407,7 +407,7 @@ impl Judge<'_> {
         );
         let safe = format!(
             "-- out of sight first, and dropped when nobody has missed it for a while:\nALTER TABLE {table} RENAME TO {};",
-            crate::model::Name::plain(format!("{}_dropped", table.name))
+            crate::model::Name::plain(identifier::with_suffix(&table.name, "_dropped"))
         );
         self.danger(table, "H63", message, safe);
     }

@@ -5,7 +5,7 @@ use super::lock::LockMode::AccessExclusive;
 use super::recipe::Recipe;
 use super::{Judge, Severity};
 use crate::catalog::{Change, type_change};
-use crate::model::{Constraint, ConstraintKind, Expr, Name, TypeName, quote};
+use crate::model::{Constraint, ConstraintKind, Expr, Name, TypeName, identifier, quote};
 
 impl Judge<'_> {
     pub(super) fn set_type(
@@ -19,14 +19,8 @@ impl Judge<'_> {
     ) -> Effect {
         let old = self.catalog.column(table, column).cloned();
         let plain_using = using.is_none_or(|expr| {
-            let bare = expr
-                .sql
-                .split("::")
-                .next()
-                .unwrap_or_default()
-                .trim()
-                .trim_matches('"');
-            bare == column && expr.calls.is_empty()
+            let bare = expr.sql.split("::").next().unwrap_or_default().trim();
+            identifier::names(bare, column) && expr.calls.is_empty()
         });
         let change = if plain_using {
             type_change(self.catalog, old.as_ref().map(|old| &old.ty), ty)
