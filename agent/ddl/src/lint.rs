@@ -4,7 +4,7 @@ mod points;
 
 use crate::catalog::Catalog;
 use crate::model::{Act, Name, Statement, TableAction};
-use crate::read::{Script, script};
+use crate::read::{Script, first_lookalike, script};
 use crate::rules;
 use crate::suppression::{Suppression, mistake, of_file, of_statement};
 use crate::text::{Holds, Runner, line_ending, runner};
@@ -187,12 +187,25 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
             let mistakes = comments.filter_map(|(line, text)| mistake(*line, text));
             JudgedFile {
                 path: path.clone(),
-                remarks: backwards.chain(mistakes).collect(),
+                remarks: backwards
+                    .chain(mistakes)
+                    .chain(read.statements.iter().filter_map(lookalike))
+                    .collect(),
                 statements: Session::new(options, runner_of(path, text, &read, options))
                     .run(read, &mut catalog),
             }
         })
         .collect()
+}
+
+/// Reports a pasted character in a statement that is valid, but probably names the wrong object.
+fn lookalike(statement: &Statement) -> Option<Remark> {
+    if matches!(statement.act, Act::Unread { .. } | Act::Meta(_)) {
+        return None;
+    }
+    let (offset, message) = first_lookalike(&statement.sql)?;
+    let line = statement.line + offset;
+    Some(Remark { line, message })
 }
 
 /// Who runs a file in a transaction, if anybody is known to.

@@ -6,6 +6,7 @@ mod calls;
 mod column;
 mod constraint;
 mod create;
+mod lookalikes;
 mod names;
 mod other;
 mod pieces;
@@ -13,6 +14,7 @@ mod statement;
 mod syntax;
 mod words;
 
+pub(crate) use lookalikes::first_lookalike;
 pub use pieces::{
     IndexParts, KeyParts, Subquery, UpdateParts, at_one_time, concurrently, index_parts, key_parts,
     update_parts, without_if_not_exists,

@@ -1,5 +1,6 @@
 //! The parser behind a wall: squawk's, pinned to the letter, for its grammar of PostgreSQL 19 and its tolerance.
 
+use super::first_lookalike;
 use super::words::{Word, WordKind};
 use crate::model::{identifier, is_reserved};
 use crate::text::line_breaks;
@@ -26,6 +27,10 @@ pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
                 "it has more than {WORDS_MAX} words or {BYTES_MAX} bytes: too much for a change of a schema; it was not read"
             ),
         });
+    }
+    // The parser skips a leading byte order mark, as left by concatenating files. The server does not.
+    if sql.starts_with('\u{feff}') {
+        return Err(trouble(sql, 0, "syntax error"));
     }
     let mut parse = SourceFile::parse(sql);
     if !parse.errors().is_empty() {
@@ -151,7 +156,13 @@ fn trouble(sql: &str, at: usize, message: &str) -> Trouble {
     if has_psql_variable(sql) {
         reason.push_str("; psql's :variables are not filled in here: lint what psql would send");
     }
-    Trouble { line_offset, reason }
+    match first_lookalike(sql) {
+        Some((line_offset, cause)) => Trouble {
+            line_offset,
+            reason: format!("{reason}; {cause}"),
+        },
+        None => Trouble { line_offset, reason },
+    }
 }
 
 fn rough_words(sql: &str) -> usize {

@@ -93,7 +93,7 @@ impl<'a> Splitter<'a> {
         let mut reading: Option<Reading> = None;
         while self.at < self.script.len() {
             let byte = self.byte(0);
-            if byte.is_ascii_whitespace() {
+            if is_space(char::from(byte)) {
                 self.go(self.at + 1);
                 continue;
             }
@@ -234,7 +234,7 @@ impl<'a> Splitter<'a> {
     }
 
     fn finish(&mut self, reading: Reading, text_end: usize, end: usize) {
-        let text = self.script[reading.start..text_end].trim_end();
+        let text = self.script[reading.start..text_end].trim_end_matches(is_space);
         self.pieces.push(Piece {
             line: reading.line,
             start: reading.start,
@@ -292,6 +292,11 @@ impl<'a> Splitter<'a> {
         });
         self.pieces
     }
+}
+
+/// Only ASCII whitespace separates tokens.
+fn is_space(c: char) -> bool {
+    c.is_ascii() && c.is_whitespace()
 }
 
 fn is_word(byte: u8) -> bool {
