@@ -6,6 +6,7 @@ use crate::model::{Act, DomainAct, DroppedKind, IndexAct, Name, TypeAct, identif
 impl Catalog {
     /// Takes over what a statement does to the schema.
     pub fn apply(&mut self, act: &Act) {
+        self.track_rows(act);
         match act {
             Act::CreateTable { .. } => self.create_table(act),
             Act::AlterTable {

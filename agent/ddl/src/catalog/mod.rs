@@ -1,6 +1,7 @@
 //! What is known of a schema: from a dump, and from the statements judged so far.
 
 pub(crate) mod apply;
+mod empty_tables;
 pub(crate) mod functions;
 mod links;
 mod looks;
@@ -59,6 +60,8 @@ pub struct Table {
     pub kind: Kind,
     /// The file that made it; 0: it was there before.
     pub made: u32,
+    /// No statement since its creation can have added rows.
+    pub empty: bool,
     pub columns: Vec<Column>,
     pub constraints: Vec<Constraint>,
     pub parents: Vec<Name>,
@@ -315,6 +318,7 @@ impl Table {
         Table {
             kind,
             made,
+            empty: false,
             columns: Vec::new(),
             constraints: Vec::new(),
             parents: Vec::new(),

@@ -18,6 +18,7 @@ impl Catalog {
             partition_of,
             bound,
             partition_by,
+            from_query,
             ..
         } = act
         else {
@@ -29,6 +30,7 @@ impl Catalog {
         }
         // With IF NOT EXISTS as well: what is not known to be there is made.
         let mut table = Table::new(Kind::Table, self.file);
+        table.empty = !from_query;
         table.partition_by.clone_from(partition_by);
         table.parents = inherits.iter().map(|parent| self.resolve(parent)).collect();
         if let Some(parent) = partition_of {

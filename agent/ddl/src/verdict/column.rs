@@ -128,7 +128,7 @@ impl Judge<'_> {
                         );
                         dangers.push(("H10", message));
                         effect.scan = true;
-                        self.scan(&parent);
+                        self.scan_for_foreign_key(table, &parent);
                     } else {
                         let message = format!(
                             "It locks two tables, {table} and {parent}, and waits for the second while holding the \

@@ -66,7 +66,7 @@ impl Judge<'_> {
                     "Every row of {table} is looked up in {parent} while nobody can write either table; both queue \
                      behind any open transaction first."
                 );
-                self.scan(&parent);
+                self.scan_for_foreign_key(table, &parent);
                 let instead = if by_parts {
                     let safe = self.foreign_key_by_parts(table, constraint).join("\n");
                     self.danger(table, "H36", message, safe);
@@ -264,7 +264,7 @@ impl Judge<'_> {
                 self.danger(table, "H40", message, safe);
                 if let Some(parent) = parent {
                     self.lock(&parent, ShareRowExclusive);
-                    self.scan(&parent);
+                    self.scan_for_foreign_key(table, &parent);
                 }
                 Effect::scanning(AccessExclusive)
             }

@@ -119,6 +119,13 @@ impl Judge<'_> {
         }
     }
 
+    /// Validating a foreign key reads `relation` only if the referencing table has rows.
+    fn scan_for_foreign_key(&mut self, referencing: &Name, relation: &Name) {
+        if !self.catalog.is_empty_table(referencing) {
+            self.scan(relation);
+        }
+    }
+
     /// Notes a finding about a relation, unless nobody can be using that yet.
     fn find(
         &mut self,

@@ -197,7 +197,7 @@ impl Judge<'_> {
         }
         for (other, of, constraint) in others {
             self.lock(&other, AccessExclusive);
-            self.scan(&other);
+            self.scan_for_foreign_key(&of, &other);
             let message = format!(
                 "{column} is part of a foreign key between {table} and {other}: both are locked against reads and writes \
                  while every row is checked again."
