@@ -4,7 +4,7 @@ mod points;
 
 use crate::catalog::Catalog;
 use crate::model::{Act, Name, Statement, TableAction};
-use crate::read::{Script, first_lookalike, script};
+use crate::read::{Script, first_lookalike, script, without_trailing_comment};
 use crate::rules;
 use crate::suppression::{Suppression, mistake, of_file, of_statement};
 use crate::text::{Holds, Runner, line_ending, runner};
@@ -19,6 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Options {
     /// The server's major version, 13 to 18.
     pub pg: u16,
+    /// Fixes must run on every supported version, because the target version is unknown.
+    #[serde(skip)]
+    pub portable: bool,
     /// Each file runs in a transaction of its own, as most migration tools do.
     pub transaction: bool,
     /// Rules that say nothing, by id or name.
@@ -40,6 +43,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             pg: NEWEST,
+            portable: false,
             transaction: false,
             ignore: Vec::new(),
             severity: BTreeMap::new(),
@@ -64,6 +68,12 @@ impl Options {
         let options: Options = toml::from_str(text).map_err(|error| error.to_string())?;
         options.check()?;
         Ok(options)
+    }
+
+    /// Whether a configuration file sets the server version.
+    #[must_use]
+    pub fn sets_version(text: &str) -> bool {
+        toml::from_str::<toml::Table>(text).is_ok_and(|table| table.contains_key("pg"))
     }
 
     /// # Errors
@@ -307,6 +317,11 @@ impl<'o> Session<'o> {
         for (statement, comments) in script.statements.into_iter().zip(script.comments) {
             let circumstances = Circumstances {
                 version: self.options.pg,
+                fix_version: if self.options.portable {
+                    OLDEST
+                } else {
+                    self.options.pg
+                },
                 in_transaction: self.in_transaction(),
                 utc: self.utc,
                 runner: self.runner.map_or("", |runner| runner.said),
@@ -485,7 +500,7 @@ impl<'o> Session<'o> {
                 }
                 "lock_timeout" => {
                     let none = matches!(value.as_str(), "0" | "default" | "0ms" | "0s");
-                    self.lock_timeout = (!none).then(|| statement.sql.clone());
+                    self.lock_timeout = (!none).then(|| without_trailing_comment(&statement.sql).to_owned());
                 }
                 _ => {}
             },

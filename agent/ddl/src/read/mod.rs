@@ -59,6 +59,12 @@ pub(crate) fn with_words<T>(before: &str, text: &str, read: impl FnOnce(&[Word<'
     Some(read(&words[first..]))
 }
 
+/// The statement up to its last token, so that an appended semicolon does not become part of a comment.
+pub(crate) fn without_trailing_comment(sql: &str) -> &str {
+    let end = with_words("", sql, |words| words.last().map(Word::end)).flatten();
+    &sql[..end.unwrap_or(sql.len())]
+}
+
 fn own(comments: &[Comment<'_>]) -> Vec<(usize, String)> {
     comments
         .iter()

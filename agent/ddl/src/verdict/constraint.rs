@@ -40,8 +40,12 @@ impl Judge<'_> {
                 let message = format!(
                     "Every row of {table} is read while nobody can read or write it, to see that {column} has no NULL."
                 );
+                let mut instead = self.with_recipe(table, "H21", message, constraint);
+                if self.at.version < 18 {
+                    instead = Instead::Nothing("ADD CONSTRAINT ... NOT NULL requires PostgreSQL 18");
+                }
                 Effect {
-                    instead: self.with_recipe(table, "H21", message, constraint),
+                    instead,
                     ..Effect::scanning(AccessExclusive)
                 }
             }
@@ -50,9 +54,9 @@ impl Judge<'_> {
                 self.lock(&parent, ShareRowExclusive);
                 self.unindexed_key(table, columns);
                 // Before 18 a partitioned table refuses a foreign key that is NOT VALID.
-                let by_parts = self.catalog.partitioned(table) && self.at.version < 18;
+                let by_parts = self.catalog.partitioned(table) && self.at.fix_version < 18;
                 if constraint.not_valid || constraint.not_enforced {
-                    if by_parts && constraint.not_valid {
+                    if by_parts && constraint.not_valid && self.at.version < 18 {
                         let message = format!(
                             "{table} is partitioned, and before PostgreSQL 18 it refuses a foreign key that is NOT \
                              VALID. Add it to each partition NOT VALID, validate, then to the parent."

@@ -60,6 +60,8 @@ pub struct Verdict {
 pub struct Circumstances {
     /// The server's major version, 13 to 18.
     pub version: u16,
+    /// The oldest major version that must accept a fix.
+    pub fix_version: u16,
     /// Inside BEGIN ... COMMIT.
     pub in_transaction: bool,
     /// The session's time zone was set to UTC.

@@ -332,7 +332,7 @@ impl Judge<'_> {
             Some("CONCURRENTLY leaves out the system's own tables")
         } else if excludes {
             Some("CONCURRENTLY leaves out the index of an EXCLUDE constraint")
-        } else if self.at.version < 14
+        } else if self.at.fix_version < 14
             && table
                 .as_ref()
                 .is_some_and(|table| self.catalog.partitioned(table))

@@ -208,8 +208,13 @@ impl Judge<'_> {
             ..Recipe::default()
         };
         self.danger(table, "H58", message, self.statements(table, &recipe).join("\n"));
+        let instead = if self.at.fix_version >= 14 {
+            Instead::Recipe(recipe)
+        } else {
+            Instead::Nothing("CONCURRENTLY requires PostgreSQL 14; specify the version with --pg")
+        };
         Effect {
-            instead: Instead::Recipe(recipe),
+            instead,
             ..Effect::brief(AccessExclusive)
         }
     }

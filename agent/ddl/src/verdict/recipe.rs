@@ -73,10 +73,13 @@ impl Judge<'_> {
 
     /// H20: NOT NULL without a scan under a lock that anybody feels.
     pub(super) fn not_null(&mut self, table: &Name, column: &str) -> Recipe {
-        let name = quote(&self.free_name(table, column, "not_null"));
+        // On 18, a temporary CHECK must not take the name that the server gives to the NOT NULL constraint.
+        let reserved = self.at.version >= 18 && self.at.fix_version < 18;
+        let label = if reserved { "not_null_check" } else { "not_null" };
+        let name = quote(&self.free_name(table, column, label));
         let validate = self.alter(table, &[format!("VALIDATE CONSTRAINT {name}")]);
         let quoted = quote(column);
-        if self.at.version >= 18 {
+        if self.at.fix_version >= 18 {
             return Recipe {
                 actions: vec![format!("ADD CONSTRAINT {name} NOT NULL {quoted} NOT VALID")],
                 after: vec![validate],
@@ -136,7 +139,7 @@ impl Judge<'_> {
             for column in columns {
                 if !self.is_not_null(table, column) {
                     let not_null = self.not_null(table, column);
-                    if self.at.version >= 18 {
+                    if self.at.fix_version >= 18 {
                         recipe.before.extend(self.statements(table, &not_null));
                     } else {
                         // The key makes its columns NOT NULL itself, and the CHECK spares it the reading.

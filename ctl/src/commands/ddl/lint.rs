@@ -59,7 +59,7 @@ pub struct Args {
     /// Rules that say nothing, besides the configuration's
     #[arg(long, value_name = "RULE,...", value_delimiter = ',')]
     ignore: Vec<String>,
-    /// Write the safer form into the files, where that needs no judgement
+    /// Rewrite statements that have a safer equivalent; without a target version, use only syntax valid on 13 to 18
     #[arg(long)]
     fix: bool,
     /// The configuration (default: .pgctl-ddl.toml in the current directory, if there is one)
@@ -173,10 +173,12 @@ fn options(args: &Args) -> Result<Options, Failure> {
         .config
         .clone()
         .or_else(|| Path::new(CONFIG).exists().then(|| CONFIG.into()));
+    let mut version_known = args.pg.is_some();
     let mut options = match path {
         Some(path) => {
             let wrong = |why: String| Failure::usage(format!("{}: {why}", path.display()));
             let text = files::source(&path).text.map_err(|why| wrong(why.why))?;
+            version_known |= Options::sets_version(&text);
             Options::parse(&text).map_err(wrong)?
         }
         None => Options::default(),
@@ -184,6 +186,7 @@ fn options(args: &Args) -> Result<Options, Failure> {
     if let Some(version) = args.pg {
         options.pg = version;
     }
+    options.portable = args.fix && !version_known;
     options.transaction |= args.transaction;
     options.ignore.extend(args.ignore.iter().cloned());
     options.check().map_err(Failure::usage)?;
