@@ -9,9 +9,12 @@ fn reference() {
     if std::env::var_os("PGCTL_BLESS").is_some() {
         std::fs::write(&path, &page).expect("docs/ can be written");
     }
+    for line in page.lines() {
+        assert!(line.len() <= 120, "line is too long: {line}");
+    }
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         kept == page,
-        "docs/ddl-rules.md is not what the rules say: renew it as its second line tells"
+        "docs/ddl-rules.md is out of date: run this test with PGCTL_BLESS=1"
     );
 }

@@ -5,15 +5,38 @@ use std::fmt::Write;
 const HEAD: &str = "\
 # Rules of `pgctl ddl lint`
 
-<!-- Generated from the table of rules; a test compares the two. To renew it:
+<!-- Generated from agent/ddl/src/rules; a test keeps it current. To regenerate it:
      PGCTL_BLESS=1 cargo test -p ddl --test reference -->
 
-Each example was run on real servers, and the locks, rewrites and scans that the linter claims for it are those that the server
-shows. A rule that is called harmless says nothing; it is here because it is the safe way, or often taken for a danger.
-To suppress a rule for one statement: `-- pgctl:ignore H45 because the table is empty`, on the line before it or behind it; for
-a file: `-- pgctl:ignore-file H45 because ...`. Without a reason it has no effect. A rule's name does as well as its id.
+Each rule has a default severity: danger, warning or advice. Rules marked harmless describe safe alternatives, or
+statements that are often mistaken for dangerous ones. Tests run the examples on real servers and compare the locks,
+table rewrites and scans with those that the linter reports.
+
+To suppress a rule for one statement, put this comment on the line before it or at the end of its last line:
+
+    -- pgctl:ignore H45 because the table is empty
+
+To suppress a rule for a whole file, use `-- pgctl:ignore-file H45 because ...`. Specify the rule by id or by name.
+A suppression without a reason has no effect.
 
 ";
+
+/// The maximum line length of the page.
+const WIDTH: usize = 120;
+
+fn wrap(paragraph: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in paragraph.split(' ') {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < WIDTH => {
+                line.push(' ');
+                line.push_str(word);
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n")
+}
 
 /// The page `docs/ddl-rules.md`.
 #[must_use]
@@ -28,7 +51,7 @@ pub fn reference() -> String {
         };
         // Writing into a String cannot fail.
         let _ = writeln!(page, "## {} {}: {}\n", rule.id, rule.name, rule.title);
-        let _ = writeln!(page, "*{severity}.* {}\n", rule.explanation);
+        let _ = writeln!(page, "{}\n", wrap(&format!("*{severity}.* {}", rule.explanation)));
         if !rule.example.is_empty() {
             let _ = writeln!(page, "    {};\n", rule.example);
         }
