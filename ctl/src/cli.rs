@@ -9,6 +9,7 @@ use crate::commands::{
 use crate::failure::{EXIT_CODES, Failure};
 use crate::output::Format;
 use crate::session::Session;
+use clap::builder::Styles;
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,14 +22,123 @@ Examples:
   pgctl switchover --to n2
   pgctl explain";
 
-/// Shows and operates a pgctl cluster of PostgreSQL servers.
+/// The command overview of `pgctl --help`: each task with its commands and their summaries.
+const GROUPS: &[(&str, &[(&str, &str)])] = &[
+    (
+        "Monitoring",
+        &[
+            ("status", "Show cluster health and current problems"),
+            ("list", "List members with their role, state, timeline and lag"),
+            ("topology", "Show the replication topology as a tree"),
+            ("top", "Show a live view of members, WAL rate and events"),
+            ("explain", "Explain the cluster's decisions and what blocks them"),
+            ("events", "Show or follow recent cluster events"),
+            ("history", "Show the history of failovers and switchovers"),
+        ],
+    ),
+    (
+        "High availability",
+        &[
+            (
+                "switchover",
+                "Move the primary role to a standby without data loss",
+            ),
+            ("failover", "Promote a standby manually, with possible data loss"),
+            ("pause", "Disable automatic failover"),
+            ("resume", "Enable automatic failover again"),
+            ("fence", "Stop PostgreSQL on a node and prevent its promotion"),
+            ("unfence", "Return a manually fenced node to service"),
+            ("site", "Manage or promote a standby cluster at another site"),
+        ],
+    ),
+    (
+        "Cluster administration",
+        &[
+            ("config", "Show, validate and change the cluster configuration"),
+            ("member", "Add, remove and list members, or set maintenance mode"),
+            ("reload", "Reload the PostgreSQL configuration"),
+            ("restart", "Perform a rolling restart of PostgreSQL"),
+            ("reinit", "Reinitialize the data directory of a standby"),
+            ("upgrade", "Upgrade PostgreSQL to a new major version"),
+            (
+                "import",
+                "Convert another tool's configuration into node.toml files",
+            ),
+        ],
+    ),
+    (
+        "Backup and recovery",
+        &[
+            ("backup", "Create, list and verify base backups"),
+            ("restore", "Restore a backup, with point-in-time recovery (PITR)"),
+            ("wal", "Inspect the WAL archive and find gaps"),
+            ("repo", "Inspect and repair backup repositories"),
+            ("dump", "Create and restore logical dumps"),
+        ],
+    ),
+    (
+        "Databases",
+        &[
+            ("ddl", "Lint, plan and apply schema changes"),
+            ("doctor", "Check for bloat, old transactions and retained WAL"),
+            ("maintenance", "Vacuum or analyze the tables that need it most"),
+            ("publication", "Manage logical replication publications"),
+            ("subscription", "Manage logical replication subscriptions"),
+        ],
+    ),
+    (
+        "Client connections",
+        &[
+            ("psql", "Open psql on the primary or a standby"),
+            ("dsn", "Print a libpq connection string for the cluster"),
+            ("ping", "Check whether a server accepts connections"),
+            ("generate", "Generate configuration for proxies and other tools"),
+        ],
+    ),
+    (
+        "Security",
+        &[
+            ("secret", "Manage the cluster secret that authenticates agents"),
+            ("access", "Manage credentials for pgctl users"),
+            ("role", "Manage least-privilege database roles"),
+            ("audit", "Check a server for insecure settings"),
+        ],
+    ),
+    (
+        "Command-line setup",
+        &[
+            ("context", "Save agent addresses for later commands"),
+            ("completions", "Print a shell completion script"),
+            ("version", "Show the versions of pgctl and the agents"),
+            ("help", "Show help for a command"),
+        ],
+    ),
+];
+
+/// The layout of the top-level help. It lists the commands itself because clap cannot group them.
+fn help_template() -> String {
+    let styles = Styles::default();
+    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (task, commands) in GROUPS {
+        template.push_str(&format!("\n{header}{task}:{header:#}\n"));
+        for (name, summary) in *commands {
+            template.push_str(&format!("  {literal}{name:<12}{literal:#}  {summary}\n"));
+        }
+    }
+    format!("{template}\n{header}Options:{header:#}\n{{options}}{{after-help}}")
+}
+
+/// Manage a PostgreSQL high availability cluster
 ///
-/// Any agent of the cluster can be asked: name one or several with --endpoint or PGCTL_ENDPOINT, or once and for all with
-/// `pgctl context set`. (To start or stop one server by hand, `pg_ctl` is the command you want: with an underscore.)
+/// pgctl can connect to any agent. Specify agents with --endpoint, or save them with `pgctl context set`.
+///
+/// To start or stop a single server manually, use PostgreSQL's `pg_ctl` instead.
 #[derive(Debug, Parser)]
 #[command(name = "pgctl", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
+#[command(help_template = help_template())]
 pub struct Cli {
-    /// Agents to ask, as host[:port] with commas between them; tried in this order
+    /// Comma-separated agent addresses, tried in order; the port is optional
     #[arg(
         long,
         short = 'e',
@@ -38,7 +148,7 @@ pub struct Cli {
     )]
     pub endpoint: Option<String>,
 
-    /// One of several clusters, by the name that `pgctl --cluster NAME context set` has given it
+    /// Cluster to connect to, as saved with `pgctl --cluster NAME context set`
     #[arg(
         long = "cluster",
         id = "named-cluster",
@@ -47,15 +157,15 @@ pub struct Cli {
     )]
     pub cluster: Option<String>,
 
-    /// The cluster's secret, or an access that was granted; by default /etc/pgctl/cluster.key
+    /// File with the cluster secret or a credential (default: /etc/pgctl/cluster.key)
     #[arg(long, global = true, env = "PGCTL_SECRET_FILE", value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
 
-    /// Talk to agents that have no secret yet as well
+    /// Allow unencrypted connections to agents that have no cluster secret yet
     #[arg(long, global = true)]
     pub plaintext: bool,
 
-    /// The form of the output
+    /// Output format
     #[arg(
         long,
         short = 'o',
@@ -66,7 +176,7 @@ pub struct Cli {
     )]
     pub output: Format,
 
-    /// How long one agent may take for an answer, seconds
+    /// Maximum time to wait for a response from each agent
     #[arg(long, global = true, default_value = "15", value_name = "SECONDS", value_parser = seconds)]
     pub timeout: Duration,
 
@@ -151,5 +261,38 @@ fn seconds(text: &str) -> Result<Duration, String> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
         _ => Err("it must be a number of seconds from 0.1 to 3600".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let cli = Cli::command();
+        let visible = cli.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut commands: Vec<&str> = visible.map(clap::Command::get_name).chain(["help"]).collect();
+        let mut grouped: Vec<&str> = GROUPS
+            .iter()
+            .flat_map(|(_, commands)| *commands)
+            .map(|(name, _)| *name)
+            .collect();
+        commands.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, commands, "list each command once in GROUPS");
+    }
+
+    #[test]
+    fn help_shows_groups_and_global_options() {
+        let help = Cli::command().render_help().to_string();
+        for expected in GROUPS
+            .iter()
+            .map(|(task, _)| *task)
+            .chain(["--endpoint", "Examples:"])
+        {
+            assert!(help.contains(expected), "{expected} is missing from:\n{help}");
+        }
     }
 }
