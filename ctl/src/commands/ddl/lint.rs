@@ -15,11 +15,13 @@ use std::process::ExitCode;
 /// The configuration that is looked for in the current directory.
 const CONFIG: &str = ".pgctl-ddl.toml";
 
-/// Says which locks, rewrites and scans SQL scripts mean, and how to do it more safely; asks no server
+/// Check SQL scripts for locks, table rewrites and scans, without connecting to a server
 ///
-/// Files are judged together, in the order given (a directory's in that of its tool), without what takes migrations back. What is
-/// said of a table that an earlier file creates is a warning at most, for both may be new: with --since it is known which are.
-/// Suppress a rule with a comment before or behind a statement: -- pgctl:ignore H45 because the table is empty
+/// Files are checked together in the order given, and directories in migration order. Down migrations are skipped.
+///
+/// Findings on a table that an earlier file creates are at most warnings, unless --since marks that file as deployed.
+///
+/// To suppress a rule, add a comment before or after the statement: -- pgctl:ignore H45 because the table is empty
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -38,31 +40,31 @@ pub struct Args {
     /// Scripts, directories of scripts, or - for standard input
     #[arg(required = true, value_name = "FILE")]
     paths: Vec<PathBuf>,
-    /// The server's major version, 13 to 18 (default: 18, or what the configuration says)
+    /// Target PostgreSQL major version, 13 to 18 (default: from the configuration file, otherwise 18)
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u16).range(13..=18))]
     pg: Option<u16>,
-    /// A dump of the schema as it is (pg_dump --schema-only): types, indexes and keys are judged by it
+    /// Dump of the current schema (pg_dump --schema-only), used to look up types, indexes and keys
     #[arg(long, value_name = "FILE")]
     schema: Option<PathBuf>,
-    /// This file and those behind it are new: what is before it has been deployed, and is read for the schema
+    /// First new file; earlier files count as deployed and only supply the schema
     #[arg(long, value_name = "FILE")]
     since: Option<String>,
-    /// Each file runs in a transaction; known without of goose, dbmate, sql-migrate, Diesel, Prisma, Flyway and others
+    /// Assume one transaction per file (detected for goose, dbmate, sql-migrate, Diesel, Prisma, Flyway and others)
     #[arg(long)]
     transaction: bool,
-    /// The form of the output (default: text, or json with -o json)
+    /// Output format (default: text, or json with -o json)
     #[arg(long, value_enum, value_name = "FORMAT")]
     format: Option<Form>,
-    /// From which severity on findings make the exit code 1
+    /// Lowest severity that causes exit code 1
     #[arg(long, value_enum, default_value = "danger", value_name = "SEVERITY")]
     threshold: Threshold,
-    /// Rules that say nothing, besides the configuration's
+    /// Rules to ignore, in addition to those in the configuration file
     #[arg(long, value_name = "RULE,...", value_delimiter = ',')]
     ignore: Vec<String>,
     /// Rewrite statements that have a safer equivalent; without a target version, use only syntax valid on 13 to 18
     #[arg(long)]
     fix: bool,
-    /// The configuration (default: .pgctl-ddl.toml in the current directory, if there is one)
+    /// Configuration file (default: .pgctl-ddl.toml in the current directory, if there is one)
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -230,8 +232,9 @@ fn fix(texts: &[(String, String)], judged: &[JudgedFile]) -> Result<(), Failure>
             continue;
         }
         std::fs::write(path, new)
-            .map_err(|error| Failure::local(format!("{path} cannot be written: {error}")))?;
-        eprintln!("pgctl: {path}: {count} statements were rewritten; read them before you run them");
+            .map_err(|error| Failure::local(format!("could not write file \"{path}\": {error}")))?;
+        let noun = if count == 1 { "statement" } else { "statements" };
+        eprintln!("pgctl: {path}: rewrote {count} {noun}; review the file before running it");
     }
     Ok(())
 }
