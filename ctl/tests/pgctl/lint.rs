@@ -390,3 +390,23 @@ fn a_folder_is_read_in_the_order_of_its_tool() {
     let since = ["--since", "2017-08-31-230457_index", "diesel"];
     assert_eq!(code(&lint(folder.path(), &since)), 1, "the table is in use");
 }
+
+#[test]
+fn fix_uses_new_syntax_only_for_a_known_target_version() {
+    for (config, flags, new_syntax) in [
+        ("", &[][..], false),
+        ("ignore = ['H12']", &[], false),
+        ("pg = 18", &[], true),
+        ("", &["--pg", "18"], true),
+        ("pg = 18", &["--pg", "17"], false),
+    ] {
+        let directory = folder();
+        let script = directory.path().join("up.sql");
+        std::fs::write(&script, "ALTER TABLE t ALTER c SET NOT NULL;").expect("written");
+        std::fs::write(directory.path().join(".pgctl-ddl.toml"), config).expect("written");
+        lint(directory.path(), &[flags, &["--fix", "up.sql"]].concat());
+        let fixed = std::fs::read_to_string(script).expect("read");
+        assert!(fixed.contains("VALIDATE"), "{fixed}");
+        assert_eq!(fixed.contains("NOT NULL c"), new_syntax, "{config} {flags:?}");
+    }
+}

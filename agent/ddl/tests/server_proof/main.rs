@@ -7,6 +7,7 @@ mod cases;
 mod equivalence;
 mod expansion;
 mod functions;
+mod reading;
 mod server;
 
 use ddl::lint::{Judged, Options, lint, schema};
