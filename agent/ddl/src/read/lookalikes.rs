@@ -1,5 +1,7 @@
 //! Pasted characters that look like SQL whitespace or punctuation. The server reads them as part of an identifier.
 
+use super::Word;
+use crate::model::{Act, Column};
 use crate::text::line_breaks;
 use squawk_lexer::{TokenKind, tokenize};
 
@@ -27,6 +29,23 @@ pub fn first_lookalike(sql: &str) -> Option<(usize, String)> {
         );
         Some((line_breaks(sql.as_bytes(), 0..start), message))
     })
+}
+
+/// Whether such a character joined a column's name to its type. The parser accepts a column without a type, but the
+/// server does so only in `CREATE TABLE ... AS`, `OF` and `PARTITION OF`.
+pub fn hides_column_type(act: &Act, words: &[Word<'_>]) -> bool {
+    let Act::CreateTable {
+        columns,
+        from_query: false,
+        ..
+    } = act
+    else {
+        return false;
+    };
+    let mut head = words.iter().take_while(|word| !word.is("("));
+    let joined =
+        |column: &Column| column.ty.base.is_empty() && column.name.contains(|c| describe(c).is_some());
+    !head.any(|word| word.is("of")) && columns.iter().any(joined)
 }
 
 /// The name of the character and how to correct it.

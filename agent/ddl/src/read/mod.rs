@@ -72,6 +72,15 @@ fn own(comments: &[Comment<'_>]) -> Vec<(usize, String)> {
         .collect()
 }
 
+fn parse(sql: &str) -> Result<Act, syntax::Trouble> {
+    let words = syntax::words(sql)?;
+    let act = statement::read(sql, &words);
+    if lookalikes::hides_column_type(&act, &words) {
+        return Err(syntax::trouble(sql, sql.len(), "column has no data type"));
+    }
+    Ok(act)
+}
+
 fn statement(piece: &Piece<'_>) -> Statement {
     let act = match piece.kind {
         PieceKind::Meta => Act::Meta(piece.text.split_whitespace().next().unwrap_or("\\").to_owned()),
@@ -79,8 +88,8 @@ fn statement(piece: &Piece<'_>) -> Statement {
             line: piece.line,
             reason: format!("{what} in it never ends; everything behind it was not read"),
         },
-        PieceKind::Sql => match syntax::words(piece.text) {
-            Ok(words) => statement::read(piece.text, &words),
+        PieceKind::Sql => match parse(piece.text) {
+            Ok(act) => act,
             Err(trouble) => Act::Unread {
                 line: piece.line + trouble.line_offset,
                 reason: trouble.reason,

@@ -139,7 +139,7 @@ fn word_at(sql: &str, at: usize) -> Option<(usize, usize)> {
     (!quoted && sql.is_char_boundary(from) && sql.is_char_boundary(to)).then_some((from, to))
 }
 
-fn trouble(sql: &str, at: usize, message: &str) -> Trouble {
+pub fn trouble(sql: &str, at: usize, message: &str) -> Trouble {
     let line_offset = line_breaks(sql.as_bytes(), 0..at);
     let near: String = sql
         .get(at..)
