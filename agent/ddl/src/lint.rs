@@ -4,10 +4,10 @@ mod points;
 
 use crate::catalog::Catalog;
 use crate::model::{Act, Name, Statement, TableAction};
-use crate::read::{Script, script};
+use crate::read::{Script, first_lookalike, script, without_trailing_comment};
 use crate::rules;
 use crate::suppression::{Suppression, mistake, of_file, of_statement};
-use crate::text::{Holds, Runner, runner};
+use crate::text::{Holds, Runner, line_ending, runner};
 use crate::verdict::{Circumstances, Finding, LockMode, Severity, Verdict, judge};
 use points::Points;
 use serde::Deserialize;
@@ -19,6 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Options {
     /// The server's major version, 13 to 18.
     pub pg: u16,
+    /// Fixes must run on every supported version, because the target version is unknown.
+    #[serde(skip)]
+    pub portable: bool,
     /// Each file runs in a transaction of its own, as most migration tools do.
     pub transaction: bool,
     /// Rules that say nothing, by id or name.
@@ -40,6 +43,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             pg: NEWEST,
+            portable: false,
             transaction: false,
             ignore: Vec::new(),
             severity: BTreeMap::new(),
@@ -64,6 +68,12 @@ impl Options {
         let options: Options = toml::from_str(text).map_err(|error| error.to_string())?;
         options.check()?;
         Ok(options)
+    }
+
+    /// Whether a configuration file sets the server version.
+    #[must_use]
+    pub fn sets_version(text: &str) -> bool {
+        toml::from_str::<toml::Table>(text).is_ok_and(|table| table.contains_key("pg"))
     }
 
     /// # Errors
@@ -187,12 +197,25 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
             let mistakes = comments.filter_map(|(line, text)| mistake(*line, text));
             JudgedFile {
                 path: path.clone(),
-                remarks: backwards.chain(mistakes).collect(),
+                remarks: backwards
+                    .chain(mistakes)
+                    .chain(read.statements.iter().filter_map(lookalike))
+                    .collect(),
                 statements: Session::new(options, runner_of(path, text, &read, options))
                     .run(read, &mut catalog),
             }
         })
         .collect()
+}
+
+/// Reports a pasted character in a statement that is valid, but probably names the wrong object.
+fn lookalike(statement: &Statement) -> Option<Remark> {
+    if matches!(statement.act, Act::Unread { .. } | Act::Meta(_)) {
+        return None;
+    }
+    let (offset, message) = first_lookalike(&statement.sql)?;
+    let line = statement.line + offset;
+    Some(Remark { line, message })
 }
 
 /// Who runs a file in a transaction, if anybody is known to.
@@ -294,6 +317,11 @@ impl<'o> Session<'o> {
         for (statement, comments) in script.statements.into_iter().zip(script.comments) {
             let circumstances = Circumstances {
                 version: self.options.pg,
+                fix_version: if self.options.portable {
+                    OLDEST
+                } else {
+                    self.options.pg
+                },
                 in_transaction: self.in_transaction(),
                 utc: self.utc,
                 runner: self.runner.map_or("", |runner| runner.said),
@@ -472,7 +500,7 @@ impl<'o> Session<'o> {
                 }
                 "lock_timeout" => {
                     let none = matches!(value.as_str(), "0" | "default" | "0ms" | "0s");
-                    self.lock_timeout = (!none).then(|| statement.sql.clone());
+                    self.lock_timeout = (!none).then(|| without_trailing_comment(&statement.sql).to_owned());
                 }
                 _ => {}
             },
@@ -550,12 +578,13 @@ fn concurrent(act: &Act) -> bool {
 pub fn fixed(text: &str, file: &JudgedFile) -> (String, usize) {
     let mut out = String::new();
     let (mut at, mut count) = (0, 0);
+    let newline = line_ending(text);
     for judged in &file.statements {
         let (Some(steps), false) = (&judged.verdict.fix, judged.verdict.findings.is_empty()) else {
             continue;
         };
         out.push_str(text.get(at..judged.statement.start).unwrap_or_default());
-        out.push_str(&steps.join("\n"));
+        out.push_str(&steps.join(newline));
         at = judged.statement.end;
         count += 1;
     }

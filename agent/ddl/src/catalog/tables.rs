@@ -1,5 +1,6 @@
 //! What a table and its columns are after a statement.
 
+use super::naming::object_name;
 use super::{Catalog, Index, Kind, Names, Sequence, Table};
 use crate::model::{
     Act, AlteredKind, Column, Constraint, ConstraintKind, DroppedKind, Name, SequenceAct, TableAction,
@@ -17,6 +18,7 @@ impl Catalog {
             partition_of,
             bound,
             partition_by,
+            from_query,
             ..
         } = act
         else {
@@ -28,6 +30,7 @@ impl Catalog {
         }
         // With IF NOT EXISTS as well: what is not known to be there is made.
         let mut table = Table::new(Kind::Table, self.file);
+        table.empty = !from_query;
         table.partition_by.clone_from(partition_by);
         table.parents = inherits.iter().map(|parent| self.resolve(parent)).collect();
         if let Some(parent) = partition_of {
@@ -66,7 +69,7 @@ impl Catalog {
             self.add_constraint(table, constraint);
         }
         if column.ty.is_serial() || column.generated == Some(crate::model::Generated::Identity) {
-            let sequence = table.beside(format!("{}_{}_seq", table.name, column.name));
+            let sequence = table.beside(object_name(&table.name, &column.name, "seq"));
             self.sequences.insert(
                 sequence,
                 Sequence {
@@ -173,7 +176,7 @@ impl Catalog {
                 known.constraints.retain(|constraint| !constraint.is_of(column));
             }
             TableAction::SetNotNull(column) => known.constraints.push(Constraint {
-                name: Some(format!("{}_{column}_not_null", table.name)),
+                name: Some(object_name(&table.name, column, "not_null")),
                 kind: ConstraintKind::NotNull {
                     column: column.clone(),
                 },

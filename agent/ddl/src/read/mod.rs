@@ -6,6 +6,7 @@ mod calls;
 mod column;
 mod constraint;
 mod create;
+mod lookalikes;
 mod names;
 mod other;
 mod pieces;
@@ -13,6 +14,7 @@ mod statement;
 mod syntax;
 mod words;
 
+pub(crate) use lookalikes::first_lookalike;
 pub use pieces::{
     IndexParts, KeyParts, Subquery, UpdateParts, at_one_time, concurrently, index_parts, key_parts,
     update_parts, without_if_not_exists,
@@ -57,11 +59,26 @@ pub(crate) fn with_words<T>(before: &str, text: &str, read: impl FnOnce(&[Word<'
     Some(read(&words[first..]))
 }
 
+/// The statement up to its last token, so that an appended semicolon does not become part of a comment.
+pub(crate) fn without_trailing_comment(sql: &str) -> &str {
+    let end = with_words("", sql, |words| words.last().map(Word::end)).flatten();
+    &sql[..end.unwrap_or(sql.len())]
+}
+
 fn own(comments: &[Comment<'_>]) -> Vec<(usize, String)> {
     comments
         .iter()
         .map(|comment| (comment.line, comment.text.to_owned()))
         .collect()
+}
+
+fn parse(sql: &str) -> Result<Act, syntax::Trouble> {
+    let words = syntax::words(sql)?;
+    let act = statement::read(sql, &words);
+    if lookalikes::hides_column_type(&act, &words) {
+        return Err(syntax::trouble(sql, sql.len(), "column has no data type"));
+    }
+    Ok(act)
 }
 
 fn statement(piece: &Piece<'_>) -> Statement {
@@ -71,8 +88,8 @@ fn statement(piece: &Piece<'_>) -> Statement {
             line: piece.line,
             reason: format!("{what} in it never ends; everything behind it was not read"),
         },
-        PieceKind::Sql => match syntax::words(piece.text) {
-            Ok(words) => statement::read(piece.text, &words),
+        PieceKind::Sql => match parse(piece.text) {
+            Ok(act) => act,
             Err(trouble) => Act::Unread {
                 line: piece.line + trouble.line_offset,
                 reason: trouble.reason,

@@ -1,7 +1,9 @@
 //! The parser behind a wall: squawk's, pinned to the letter, for its grammar of PostgreSQL 19 and its tolerance.
 
+use super::first_lookalike;
 use super::words::{Word, WordKind};
-use crate::model::is_reserved;
+use crate::model::{identifier, is_reserved};
+use crate::text::line_breaks;
 use squawk_syntax::{SourceFile, SyntaxKind};
 
 /// The most words of a statement that are given to the parser: it calls itself once for each level of nesting, and
@@ -25,6 +27,10 @@ pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
                 "it has more than {WORDS_MAX} words or {BYTES_MAX} bytes: too much for a change of a schema; it was not read"
             ),
         });
+    }
+    // The parser skips a leading byte order mark, as left by concatenating files. The server does not.
+    if sql.starts_with('\u{feff}') {
+        return Err(trouble(sql, 0, "syntax error"));
     }
     let mut parse = SourceFile::parse(sql);
     if !parse.errors().is_empty() {
@@ -52,6 +58,7 @@ pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
         let end = usize::from(token.text_range().end());
         if let Some(text) = sql.get(start..end) {
             words.push(Word::new(text, start));
+            merge_uescape(sql, &mut words);
         }
     }
     if words.iter().all(|word| word.kind == WordKind::Symbol) {
@@ -61,6 +68,20 @@ pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
         });
     }
     Ok(words)
+}
+
+/// Merges a trailing `U&"name" UESCAPE 'c'` into one identifier.
+fn merge_uescape<'a>(sql: &'a str, words: &mut Vec<Word<'a>>) {
+    if let [.., name, keyword, literal] = words.as_mut_slice()
+        && name.kind == WordKind::Quoted
+        && keyword.is("uescape")
+        && literal.kind == WordKind::String
+        && let Some(escape) = literal.text.chars().nth_back(1)
+    {
+        name.folded = identifier::fold_with_escape(name.text, escape);
+        name.text = &sql[name.start..literal.end()];
+        words.truncate(words.len() - 2);
+    }
 }
 
 /// The most words of a statement that are tried as names.
@@ -118,8 +139,8 @@ fn word_at(sql: &str, at: usize) -> Option<(usize, usize)> {
     (!quoted && sql.is_char_boundary(from) && sql.is_char_boundary(to)).then_some((from, to))
 }
 
-fn trouble(sql: &str, at: usize, message: &str) -> Trouble {
-    let line_offset = sql.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count();
+pub fn trouble(sql: &str, at: usize, message: &str) -> Trouble {
+    let line_offset = line_breaks(sql.as_bytes(), 0..at);
     let near: String = sql
         .get(at..)
         .unwrap_or_default()
@@ -135,7 +156,13 @@ fn trouble(sql: &str, at: usize, message: &str) -> Trouble {
     if has_psql_variable(sql) {
         reason.push_str("; psql's :variables are not filled in here: lint what psql would send");
     }
-    Trouble { line_offset, reason }
+    match first_lookalike(sql) {
+        Some((line_offset, cause)) => Trouble {
+            line_offset,
+            reason: format!("{reason}; {cause}"),
+        },
+        None => Trouble { line_offset, reason },
+    }
 }
 
 fn rough_words(sql: &str) -> usize {

@@ -6,7 +6,7 @@ use super::lock::LockMode::{
 };
 use super::recipe::{Instead, Recipe};
 use super::{Judge, Severity};
-use crate::model::{Constraint, ConstraintKind, Name, quote, quoted};
+use crate::model::{Constraint, ConstraintKind, Name, identifier, quote, quoted};
 
 impl Judge<'_> {
     pub(super) fn add_constraint(&mut self, table: &Name, constraint: &Constraint) -> Effect {
@@ -40,8 +40,12 @@ impl Judge<'_> {
                 let message = format!(
                     "Every row of {table} is read while nobody can read or write it, to see that {column} has no NULL."
                 );
+                let mut instead = self.with_recipe(table, "H21", message, constraint);
+                if self.at.version < 18 {
+                    instead = Instead::Nothing("ADD CONSTRAINT ... NOT NULL requires PostgreSQL 18");
+                }
                 Effect {
-                    instead: self.with_recipe(table, "H21", message, constraint),
+                    instead,
                     ..Effect::scanning(AccessExclusive)
                 }
             }
@@ -50,9 +54,9 @@ impl Judge<'_> {
                 self.lock(&parent, ShareRowExclusive);
                 self.unindexed_key(table, columns);
                 // Before 18 a partitioned table refuses a foreign key that is NOT VALID.
-                let by_parts = self.catalog.partitioned(table) && self.at.version < 18;
+                let by_parts = self.catalog.partitioned(table) && self.at.fix_version < 18;
                 if constraint.not_valid || constraint.not_enforced {
-                    if by_parts && constraint.not_valid {
+                    if by_parts && constraint.not_valid && self.at.version < 18 {
                         let message = format!(
                             "{table} is partitioned, and before PostgreSQL 18 it refuses a foreign key that is NOT \
                              VALID. Add it to each partition NOT VALID, validate, then to the parent."
@@ -66,7 +70,7 @@ impl Judge<'_> {
                     "Every row of {table} is looked up in {parent} while nobody can write either table; both queue \
                      behind any open transaction first."
                 );
-                self.scan(&parent);
+                self.scan_for_foreign_key(table, &parent);
                 let instead = if by_parts {
                     let safe = self.foreign_key_by_parts(table, constraint).join("\n");
                     self.danger(table, "H36", message, safe);
@@ -94,7 +98,7 @@ impl Judge<'_> {
                 );
                 let safe = format!(
                     "CREATE TABLE {} (LIKE {table} INCLUDING ALL); -- the constraint on this one; fill it in batches, swap",
-                    table.beside(format!("{}_new", table.name))
+                    table.beside(identifier::with_suffix(&table.name, "_new"))
                 );
                 self.danger(table, "H44", message, safe);
                 Effect::scanning(AccessExclusive)
@@ -264,7 +268,7 @@ impl Judge<'_> {
                 self.danger(table, "H40", message, safe);
                 if let Some(parent) = parent {
                     self.lock(&parent, ShareRowExclusive);
-                    self.scan(&parent);
+                    self.scan_for_foreign_key(table, &parent);
                 }
                 Effect::scanning(AccessExclusive)
             }

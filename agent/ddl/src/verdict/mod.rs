@@ -60,6 +60,8 @@ pub struct Verdict {
 pub struct Circumstances {
     /// The server's major version, 13 to 18.
     pub version: u16,
+    /// The oldest major version that must accept a fix.
+    pub fix_version: u16,
     /// Inside BEGIN ... COMMIT.
     pub in_transaction: bool,
     /// The session's time zone was set to UTC.
@@ -116,6 +118,13 @@ impl Judge<'_> {
     fn scan(&mut self, relation: &Name) {
         if !self.catalog.fresh(relation) {
             self.verdict.scans.insert(relation.clone());
+        }
+    }
+
+    /// Validating a foreign key reads `relation` only if the referencing table has rows.
+    fn scan_for_foreign_key(&mut self, referencing: &Name, relation: &Name) {
+        if !self.catalog.is_empty_table(referencing) {
+            self.scan(relation);
         }
     }
 
