@@ -143,16 +143,17 @@ impl Expressions<'_> {
             .compare(libc::NFT_CMP_NEQ, &[0])
     }
 
-    /// `tcp flags set rst | ack`. Done on two bytes, as the checksum counts them.
+    /// `tcp flags set rst | ack`. Some kernels refuse a write that includes the header length, so only the flags are
+    /// written. The checksum of an outgoing segment is computed after this hook.
     pub(super) fn turn_into_reset(&mut self) -> &mut Self {
         self.meta_is(libc::NFT_META_L4PROTO, libc::IPPROTO_TCP as u8)
-            .load(TRANSPORT, 12, 2)
-            .mask(&[0xff, 0], &[0, RST_ACK])
+            .load(TRANSPORT, 13, 1)
+            .mask(&[0], &[RST_ACK])
             .add("payload", |m| {
                 m.number(nf::NFTA_PAYLOAD_SREG, REGISTER);
                 m.number(nf::NFTA_PAYLOAD_BASE, TRANSPORT);
-                m.number(nf::NFTA_PAYLOAD_OFFSET, 12);
-                m.number(nf::NFTA_PAYLOAD_LEN, 2);
+                m.number(nf::NFTA_PAYLOAD_OFFSET, 13);
+                m.number(nf::NFTA_PAYLOAD_LEN, 1);
                 m.number(nf::NFTA_PAYLOAD_CSUM_TYPE, libc::NFT_PAYLOAD_CSUM_INET as u32);
                 m.number(nf::NFTA_PAYLOAD_CSUM_OFFSET, 16);
             })
@@ -173,6 +174,11 @@ impl Expressions<'_> {
     /// `accept`: ends the table's part, other tables still have theirs.
     pub(super) fn accept(&mut self) {
         self.verdict(|m| m.number(nf::NFTA_VERDICT_CODE, libc::NF_ACCEPT as u32));
+    }
+
+    /// `drop`
+    pub(super) fn discard(&mut self) {
+        self.verdict(|m| m.number(nf::NFTA_VERDICT_CODE, libc::NF_DROP as u32));
     }
 
     /// `jump CHAIN`

@@ -29,8 +29,8 @@ use super::message::Messages;
 use super::netfilter::{self as nf, message};
 use super::place::Place;
 
-/// Says whose table it is, and which layout it has: a table with another one is replaced. To be counted up with each
-/// change of anything below.
+/// Identifies the table's owner and layout. A table with another layout is replaced, which disconnects the clients of a
+/// running server. Increment the number only for a change that makes an existing table unusable.
 pub(super) const COMMENT: &str = "pgctl kernel lease, layout 1";
 
 const ARMED: &str = "armed";
@@ -99,6 +99,12 @@ impl Place {
         self.rule(m, "replies", Some("the lease is over"), |e| {
             e.counter().turn_into_reset().accept();
         });
+        self.rule(
+            m,
+            "replies",
+            Some("the kernel refused to rewrite the reply"),
+            |e| e.discard(),
+        );
         let hooks = [
             ("input", libc::NF_INET_LOCAL_IN, requests, "requests"),
             ("output", libc::NF_INET_LOCAL_OUT, replies, "replies"),
