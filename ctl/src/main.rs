@@ -34,8 +34,15 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return Failure::local(format!("no runtime could be started: {error}")).report(),
     };
+    let json = cli.output == output::Format::Json;
     match runtime.block_on(commands::run(cli)) {
         Ok(code) => code,
-        Err(failure) => failure.report(),
+        Err(failure) => {
+            let code = failure.report();
+            if let (true, Failure::Refused { id, .. }) = (json, &failure) {
+                eprintln!("  id: {}", output::plain(id));
+            }
+            code
+        }
     }
 }

@@ -58,6 +58,9 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         let current = state.borrow_and_update().clone();
         lease.borrow_and_update();
         postmaster.borrow_and_update();
+        server
+            .instance
+            .set_granted(current.granted_at.filter(|_| current.holder == Some(node.id())));
         let doing = work.what(&node);
         let pg = look(&node, server, now, doing.is_some()).await;
         if current.epoch != last_epoch {

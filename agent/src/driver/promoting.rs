@@ -53,6 +53,7 @@ pub(super) async fn promote(
         Ok((position, configured)) => {
             tracing::info!(epoch = %grant.epoch(), %position, "promoted");
             crate::failpoint::reach("promotion-completed");
+            node.desk().memory.copy_ordered = false;
             match configured {
                 Ok(_) => hands.conf = Some(conf),
                 // The next look has it done.
@@ -69,6 +70,8 @@ pub(super) async fn promote(
         Err(error) => {
             if matches!(error, PgError::DamagedWal { .. }) {
                 note(node, "wal-damaged", error.to_string());
+                // PostgreSQL can keep rereading the damaged record instead of streaming it again.
+                node.desk().memory.copy_ordered = true;
             }
             // What state it is in is not known: it must not stay.
             node.lease.stop_renewing(grant.epoch());

@@ -149,8 +149,8 @@ impl Instance {
             if skipped || is_placeholder(data_dir, timeline) {
                 placeholders.push(timeline);
                 offers.insert(timeline, Offer::default());
-            } else if exists && (was_queued || recorded.is_some()) {
-                // The primary of that timeline failed before it had recorded its history as archived.
+            } else if exists && (was_queued || timeline > first) {
+                // The primary of that timeline may have failed before it had archived its history.
                 offers.insert(timeline, Offer::default());
             }
         }

@@ -39,6 +39,7 @@ pub(super) struct Memory {
     pub(super) installed: Installed,
     control: Mutex<Option<ControlData>>,
     mark: Mutex<DataMark>,
+    pub(super) granted: Mutex<Option<Position>>,
     /// A promotion to that timeline was asked for.
     promoting: Mutex<Option<(i32, TimelineId)>>,
     following: Watch,
@@ -569,7 +570,7 @@ slot_names,
         let owner = self
             .history(timeline)
             .map_or(timeline, |history| wal_files::owner_of(&history, lsn));
-        Some(Position { timeline: owner, lsn })
+        Some(self.with_partial_record(Position { timeline: owner, lsn }))
     }
 
     fn pending_restart(&self) -> Vec<String> {

@@ -4,8 +4,9 @@
 //! first, so that no truncated timeline is ever created, archived or followed.
 
 use super::look::Look;
-use super::{Instance, PgError, wal_files};
-use agent_core::pg::Position;
+use super::{Instance, PgError, ServerConf, wal_files};
+use agent_core::pg::{Lsn, Position};
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 const DOING: &str = "replay the received WAL";
@@ -19,7 +20,8 @@ const READER_GRACE: Duration = Duration::from_millis(200);
 const TERMINATE_READERS: &str = "SELECT pg_terminate_backend(reader.pid) \
     FROM pg_stat_activity reader, pg_stat_activity startup \
     WHERE startup.backend_type = 'startup' AND reader.backend_type = 'client backend' AND reader.pid <> pg_backend_pid() \
-    AND CASE WHEN startup.wait_event_type = 'Lock' THEN reader.pid = ANY (pg_blocking_pids(startup.pid)) \
+    AND CASE WHEN startup.wait_event_type = 'Lock' THEN reader.pid IN (SELECT held.pid FROM pg_locks held \
+        JOIN pg_locks wanted USING (database, relation) WHERE wanted.pid = startup.pid AND NOT wanted.granted) \
       WHEN startup.wait_event_type = 'BufferPin' OR startup.wait_event LIKE 'RecoveryConflict%' \
       THEN reader.xact_start IS NOT NULL END";
 
@@ -36,20 +38,24 @@ impl Instance {
                 Ok(look) if look.replay > replayed => {
                     (replayed, since, starved) = (look.replay, Instant::now(), 0)
                 }
-                Ok(look @ Look { replay: Some(at), .. }) if look.waits_for_wal() => {
-                    let only_a_partial_record = self.off_thread(move |this| {
-                        let (control, data_dir) = (this.existing_control()?, &this.config().data_dir);
-                        Ok(wal_files::is_partial_record(
-                            data_dir,
-                            at,
-                            end,
-                            control.segment_size,
-                            control.page_size,
-                        ))
-                    });
-                    if only_a_partial_record.await? {
-                        return Ok(());
+                Ok(Look { replay: Some(at), .. })
+                    if self
+                        .off_thread(move |this| Ok(this.is_partial_record(at, end)))
+                        .await? =>
+                {
+                    return Ok(());
+                }
+                Ok(look) if look.startup_waits.as_deref() == Some("RecoveryApplyDelay") => {
+                    // The operator's own recovery_min_apply_delay. Only a nonzero delay overrides it.
+                    if let Some(conf) = self.last_conf() {
+                        self.reconfigure(&ServerConf {
+                            apply_delay_ms: 1,
+                            ..conf
+                        })
+                        .await?;
                     }
+                }
+                Ok(look @ Look { replay: Some(at), .. }) if look.waits_for_wal() => {
                     starved += 1;
                     if starved >= UNREADABLE_AFTER {
                         return Err(PgError::DamagedWal {
@@ -76,6 +82,39 @@ impl Instance {
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    fn is_partial_record(&self, start: Lsn, end: Position) -> bool {
+        self.existing_control().is_ok_and(|control| {
+            wal_files::is_partial_record(
+                &self.config().data_dir,
+                start,
+                end,
+                control.segment_size,
+                control.page_size,
+            )
+        })
+    }
+
+    /// Sets the position at which this node received the current grant; `None` if another node has it.
+    pub fn set_granted(&self, granted: Option<Position>) {
+        *self
+            .memory()
+            .granted
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = granted;
+    }
+
+    /// A restarted standby no longer counts an incomplete last record. That must not look like WAL lost since its grant.
+    pub(super) fn with_partial_record(&self, position: Position) -> Position {
+        let granted = *self
+            .memory()
+            .granted
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        granted
+            .filter(|end| end.timeline == position.timeline && self.is_partial_record(position.lsn, *end))
+            .unwrap_or(position)
     }
 
     /// The next poll repeats a statement that failed.

@@ -111,6 +111,12 @@ impl Baseline {
     }
 }
 
+/// Whether `publisher` has discarded commits since `since`. Its subscriber may then be ahead of it, and would skip what was
+/// written in their place, even if the slot survived.
+pub(super) fn lost_commits_since(publisher: &Primary, since: WallTime) -> bool {
+    publisher.promotions.iter().any(|it| it.lossy && it.at >= since)
+}
+
 async fn timeline(session: &Session) -> Result<u32, String> {
     let hex = text(
         session,

@@ -24,12 +24,17 @@ WHERE d.datname = current_database()
 UNION ALL
 SELECT format('ALTER DATABASE %I CONNECTION LIMIT -1', datname),
   format('ALTER DATABASE %I CONNECTION LIMIT %s', datname, datconnlimit)
-FROM pg_database WHERE datname = current_database()"#;
+FROM pg_database WHERE datname = current_database() AND datconnlimit <> -1"#;
 
-/// Makes the settings of the database on `to` equal to those on `from`.
+/// Makes the settings of the database on `to` equal to those on `from`, except that a rollback removes none: after a
+/// cutover by release 0.2.0, which lost them, the old cluster has the only copy.
 pub(super) async fn copy(from: &Session, to: &Session) -> Result<(), String> {
     let (wanted, present) = (statements(from).await?, statements(to).await?);
-    let removed = present.keys().filter(|reset| !wanted.contains_key(*reset));
+    let version = "SHOW server_version_num";
+    let forward = asked(from, version).await? < asked(to, version).await?;
+    let removed = present
+        .keys()
+        .filter(|reset| forward && !wanted.contains_key(*reset));
     let changed = wanted
         .iter()
         .filter(|(reset, set)| present.get(*reset) != Some(set));

@@ -337,6 +337,7 @@ impl Job<'_> {
         tell_new_side(&line, &new, self.upgrade.new_side()).await?;
         let databases = self.databases(&old).await?;
         turnover::reverse(&new, &old, &databases).await?;
+        let diverged = super::continuity::lost_commits_since(&new, self.upgrade.phase_since);
         for database in &databases {
             let link = Link {
                 from: &new,
@@ -344,7 +345,10 @@ impl Job<'_> {
                 database,
             };
             if ordered != Some(UpgradeOrder::Finish)
-                && let Some(gap) = link.gap().await?
+                && let Some(gap) = link
+                    .gap()
+                    .await?
+                    .or_else(|| diverged.then(|| link::Gap::PublisherLostCommits(database.name.clone())))
             {
                 let why = format!("there is no way back any more: {gap}; pgctl upgrade finish");
                 if ordered.is_some() {

@@ -26,6 +26,8 @@ pub(super) enum Gap {
     SlotLost(String),
     #[error("the subscribing cluster failed over and may have missed changes in database \"{0}\"")]
     SubscriberFailedOver(String),
+    #[error("the publishing cluster failed over with data loss, so database \"{0}\" may have diverged")]
+    PublisherLostCommits(String),
 }
 
 /// How far the first copy is.

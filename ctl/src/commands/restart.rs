@@ -82,6 +82,7 @@ async fn with_current_settings(frame: &Frame, args: &Args) -> Result<(Cluster, V
         let unknown: Vec<String> = with_servers(&cluster, &args.nodes)?
             .into_iter()
             .filter(|member| args.pending && member.settings_applied == Some(false))
+            .filter(|member| !member.maintenance && member.fenced.is_none())
             .map(|member| member.name.clone())
             .collect();
         if unknown.is_empty() || Instant::now() >= deadline {

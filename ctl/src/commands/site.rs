@@ -150,7 +150,8 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
         site.is_some_and(|site| site.phase == "following")
     })
     .await?;
-    if !args.force && before.site.as_ref().is_none_or(|site| site.phase == "stopping") {
+    // A cluster that never had a primary has nothing to hand over. A repeated command verifies again.
+    if !args.force && !before.history.is_empty() {
         let verify = DirectSiteRequest {
             verify_handover: true,
             ..request

@@ -378,6 +378,17 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
     let released = pledged(change);
     let written = written_under(state, change);
     let best = furthest(change).map(|(position, _)| position);
+    // A promoted standby cluster has no rules for the commits that it received.
+    if let Some(granted) = state
+        .granted_at
+        .filter(|at| state.level > 0 && written.is_empty() && best < Some(*at))
+    {
+        return Reason::shut(
+            ID,
+            format!("the cluster had received WAL up to {granted}, but no pledged node has it now"),
+            "start a node that has it, or accept the loss: pgctl failover --to NODE --accept-data-loss",
+        );
+    }
     let intact_for = |quorum: &Quorum| {
         let mut intact = released.clone();
         intact.retain(|node, _| {

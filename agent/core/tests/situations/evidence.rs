@@ -425,4 +425,7 @@ fn a_node_that_lost_wal_since_its_grant_proves_nothing_about_earlier_commits() {
     assert_eq!(shut(&state, &short), ["acknowledged-commits-are-kept"]);
     let old_primary = grant(&state, N1, &[pledge(N1, 300), pledge(N2, 200)]);
     assert_eq!(shut(&state, &old_primary), [""; 0]);
+    // The first grant of a standby cluster has no earlier rules.
+    state.sync.retain(|rule| rule.primary == N2);
+    assert_eq!(shut(&state, &short), ["acknowledged-commits-are-kept"]);
 }

@@ -130,7 +130,7 @@ pub async fn refused(cluster: &Cluster, args: &[&str], id: &str) -> Result<()> {
     let done = cluster.pgctl(&[args, &["-o", "json"]].concat()).await?;
     let output = String::from_utf8_lossy(&done.stdout) + String::from_utf8_lossy(&done.stderr);
     ensure!(
-        done.status.code() == Some(1) && output.contains(&format!("\"{id}\"")),
+        done.status.code() == Some(1) && output.contains(&format!("id: {id}\n")),
         "expected {id}: {done:?}"
     );
     Ok(())

@@ -120,7 +120,7 @@ async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<
         &lab,
         scene.cluster.node("n1"),
         5433,
-        "ALTER SUBSCRIPTION pgctl_upgrade SET (synchronous_commit = off)",
+        "SET application_name = 'pgctl-upgrade'; ALTER SUBSCRIPTION pgctl_upgrade SET (synchronous_commit = off)",
     )?;
     subscriber_loses_rows(&mut scene.cluster, "n1", 5433, primary).await?;
     until_locally(&lab, scene.cluster.node("n2"), 5433, COUNT, "100").await?;

@@ -40,8 +40,11 @@ fn walk(path: &[String], commands: &mut BTreeSet<Vec<String>>) -> Result<()> {
     {
         commands.insert(path.to_vec());
     }
-    let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let names = section.map_while(|line| line.strip_prefix("  ")?.split(' ').next());
+    let section = help
+        .lines()
+        .skip_while(|line| !line.starts_with("Usage:"))
+        .take_while(|line| !["Arguments:", "Options:"].contains(line));
+    let names = section.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     for name in names.filter(|name| !["", "help"].contains(name)) {
         walk(&[path, &[name.to_owned()]].concat(), commands)?;
     }

@@ -23,7 +23,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
     let epoch = view.state.epoch;
     let pledged = view.pledge > epoch;
     if view.memory.copy_ordered && !pledged && matches!(view.pg.server, Server::Standby(_) | Server::Down) {
-        return copy_anew(view, holder, "an operator has ordered a new copy");
+        return copy_anew(view, holder, "a new copy was requested");
     }
     match &view.pg.server {
         Server::Primary(_) => Decision::act(
