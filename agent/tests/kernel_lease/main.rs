@@ -193,7 +193,9 @@ fn somebody_who_flushes_all_rules_does_not_open_the_gate() {
             "flags owner",
             "pgctl kernel lease",
             "tcp dport vmap @lease",
-            "tcp flags set rst | ack",
+            "tcp flags set ",
+            "rst | ack accept",
+            "drop comment",
         ] {
             assert!(shown.contains(part), "{part:?} is not in {shown}");
         }

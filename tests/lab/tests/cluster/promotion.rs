@@ -80,16 +80,17 @@ async fn wal_that_ends_inside_a_record_is_not_mistaken_for_damage() -> Result<()
     let lab = Lab::new()?;
     let mut cluster = preferring_n2(&lab, "partial").await?;
     let (primary, standby) = (cluster.node("n1").pg_address()?, cluster.node("n2").pg_address()?);
-    let record = "SELECT pg_logical_emit_message(false, 'test', repeat('x', 200000000))";
+    let start = sql::value(primary, "SELECT pg_current_wal_lsn()").await?;
+    let record = "SELECT pg_logical_emit_message(true, 'test', repeat('x', 60000000))";
     tokio::spawn(sql::query(primary, record));
     until_value(
         standby,
-        "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 1000000",
+        &format!("SELECT pg_last_wal_receive_lsn() - '{start}' > 1000000"),
         "t",
     )
     .await?;
     cluster.node_mut("n1").power_off()?;
-    let promoted = cluster.wait_all_in_sync(RECOVERY).await?;
+    let promoted = cluster.wait_for_primary(RECOVERY).await?;
     assert_eq!(
         sql::value(cluster.node(&promoted).pg_address()?, COUNT).await?,
         "1000"
