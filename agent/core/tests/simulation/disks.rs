@@ -103,6 +103,10 @@ impl World {
     /// Sometimes a standby cannot replay the WAL that it pledged. Its agent kills it instead of promoting it, and it
     /// restarts with less WAL under the same data ID. Another node still has that WAL, but may be down.
     pub fn damage_unreplayed_wal(&mut self, node: usize) -> bool {
+        // The examination demands a takeover after one fault. With this second one, only the failed primary may have the WAL.
+        if matches!(self.exam, crate::exam::Exam::Running { .. }) {
+            return false;
+        }
         // Drawing a random number would change the runs that are known to catch the mutants.
         let chosen = self.mutant.is_none() && self.now.is_multiple_of(7) && self.may_lose_data();
         let Some(mut data) = self
