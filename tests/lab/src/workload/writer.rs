@@ -60,7 +60,7 @@ impl Default for WriterOptions {
 /// The shortest and the longest pause between two rounds of attempts to find a writable server. In between it is one part in
 /// fifty of the time without one: a gap is measured to that, and the looking does not take the processor from those who
 /// are to end the gap (each attempt costs a server a new process).
-const RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+const RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
 /// Running clients.
 #[derive(Debug)]
