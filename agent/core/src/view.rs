@@ -47,6 +47,9 @@ pub struct PgObservation {
     /// The names of the replication slots in the data directory; `None` if they could not be listed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot_names: Option<Vec<String>>,
+    /// Cluster-wide PostgreSQL settings for which this node's `node.toml` has another value.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overridden_settings: Vec<String>,
     /// Of a server that is to follow another one and does not stream, or is held up: what was found out about that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_streaming: Option<NotStreaming>,

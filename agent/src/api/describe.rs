@@ -208,6 +208,7 @@ impl Facts<'_> {
             held_back: held_back.unwrap_or_default().to_owned(),
             lowered: pg.map(|pg| pg.lowered.clone()).unwrap_or_default(),
             certified: pg.and_then(|pg| pg.certified),
+            overridden_settings: pg.map(|pg| pg.overridden_settings.clone()).unwrap_or_default(),
             settings_applied: report.map_or(Some(false), |report| {
                 let current = report.progress?.settings_version >= Some(self.state.settings.version);
                 Some(current || member.kind == MemberKind::Witness)

@@ -65,6 +65,7 @@ pub(super) fn serving(at_ms: u64) -> HealthSnapshot {
         strayed: None,
         external_standby: false,
         slot_names: None,
+        overridden_settings: Vec::new(),
         unrecovered: false,
         not_streaming: None,
         missing_slots: Default::default(),

@@ -208,6 +208,7 @@ impl Instance {
             slot_names,
             not_streaming,
             missing_slots,
+            overridden_settings: self.overridden_by_node_file(),
             outside_slots: self.outside_slots(),
             lowered,
             certified,

@@ -113,6 +113,21 @@ impl Instance {
         }
     }
 
+    /// The names of the cluster's settings for which `node.toml` has another value.
+    pub(super) fn overridden_by_node_file(&self) -> Vec<String> {
+        let Some(conf) = self.last_conf() else {
+            return Vec::new();
+        };
+        let differing = self.config().parameters.iter().filter_map(|(name, own)| {
+            let (name, shared) = conf
+                .settings
+                .parameters
+                .get_key_value(&name.to_ascii_lowercase())?;
+            (!super::owned_settings::same_value(own, shared)).then(|| name.clone())
+        });
+        differing.collect()
+    }
+
     /// What the last start failed for is known and out of force: the other settings are not to blame for it.
     pub(super) fn last_failure_is_mended(&self) {
         self.trials().lock().tried = None;

@@ -58,6 +58,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     if !plan.names.is_empty() {
         restart(frame, args, plan, due).await?;
     } else if unknown.is_empty() {
+        reject_overridden_settings(&cluster)?;
         output::line("no server waits for a restart")?;
     }
     if unknown.is_empty() {
@@ -71,6 +72,28 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         ),
         next: "Check these nodes with \"pgctl explain\", then repeat the command.".to_owned(),
     })
+}
+
+/// Having nothing to restart is not a success if a cluster setting cannot take effect on any server.
+fn reject_overridden_settings(cluster: &Cluster) -> Result<(), Failure> {
+    let members = with_servers(cluster, &[])?;
+    let mut names = members.iter().flat_map(|member| &member.overridden_settings);
+    match names.find(|name| {
+        members
+            .iter()
+            .all(|member| member.overridden_settings.contains(name))
+    }) {
+        None => Ok(()),
+        Some(name) => Err(Failure::Refused {
+            id: "setting-overridden".to_owned(),
+            message: format!(
+                "cannot apply setting \"postgres.{name}\": node.toml overrides it on every node"
+            ),
+            next: format!(
+                "Remove it from [postgres.parameters] and restart the agents, or run \"pgctl config unset postgres.{name}\"."
+            ),
+        }),
+    }
 }
 
 /// Reads the cluster's status. For `--pending`, waits for the selected nodes to apply the current settings, and also

@@ -178,6 +178,7 @@ mod tests {
                 strayed: None,
                 external_standby: false,
                 slot_names: None,
+                overridden_settings: Vec::new(),
                 unrecovered: false,
                 not_streaming: None,
                 missing_slots: Default::default(),

@@ -82,6 +82,7 @@ impl World {
                 .map(|_| "it was written to without a grant".to_owned()),
             external_standby: false,
             slot_names: None,
+            overridden_settings: Vec::new(),
             unrecovered: server.data.is_some_and(|data| data.unrecovered),
             not_streaming: None,
             missing_slots: Default::default(),

@@ -151,6 +151,7 @@ pub fn observed(server: Server, control: ControlState, timeline: u32) -> PgObser
         strayed: None,
         external_standby: false,
         slot_names: None,
+        overridden_settings: Vec::new(),
         unrecovered: false,
         not_streaming: None,
         missing_slots: Default::default(),

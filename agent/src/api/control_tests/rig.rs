@@ -230,6 +230,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
             strayed: None,
             external_standby: false,
             slot_names: None,
+            overridden_settings: Vec::new(),
             unrecovered: false,
             not_streaming: None,
             missing_slots: Default::default(),

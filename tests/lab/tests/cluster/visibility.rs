@@ -50,6 +50,12 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     cluster.pgctl_ok(&RESTART).await?;
     every_server_has(&cluster, "wal_buffers", "2MB").await?;
 
+    // The lab sets this parameter in every node.toml.
+    cluster
+        .pgctl_ok(&["config", "set", "postgres.shared_buffers=48MB"])
+        .await?;
+    refused(&cluster, &RESTART, "setting-overridden").await?;
+
     for target in ["n1", "n2", "n1"] {
         cluster.pgctl_ok(&["switchover", "--to", target, "--yes"]).await?;
         every_agent_reports(&cluster, "/writable", json!(true)).await?;

@@ -79,6 +79,7 @@ pub(super) fn observed(server: Server) -> Arc<PgObservation> {
         strayed: None,
         external_standby: false,
         slot_names: None,
+        overridden_settings: Vec::new(),
         unrecovered: false,
         not_streaming: None,
         missing_slots: Default::default(),
