@@ -36,6 +36,7 @@ pub mod schedule;
 pub mod shared;
 pub mod time;
 pub mod timing;
+pub mod units;
 pub mod view;
 pub mod vitals;
 pub mod watchdog;
