@@ -33,8 +33,8 @@ fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
             "wait-for-data-nodes",
             Reason::shut(
                 "data-nodes-reported",
-                format!("not heard of: {}", silent.join(", ")),
-                "start their agents",
+                format!("data nodes have not reported: {}", silent.join(", ")),
+                "Start the agents on the data nodes.",
             ),
         );
     }
@@ -46,17 +46,17 @@ fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     if systems.len() > 1 {
         let list: Vec<String> = with_data
             .iter()
-            .map(|(node, system)| format!("{} has {system}", view.name(*node)))
+            .map(|(node, system)| format!("node \"{}\" has system identifier {system}", view.name(*node)))
             .collect();
         return Decision::wait(
             "several-databases",
             Reason::shut(
                 "one-database",
                 format!(
-                    "the data directories belong to different databases: {}",
+                    "the data directories belong to different database clusters: {}",
                     list.join(", ")
                 ),
-                "nothing was touched: leave one of them, and give the other agents empty data directories",
+                "Nothing was changed. Keep one data directory, and give the other agents empty ones.",
             ),
         );
     }
@@ -78,8 +78,8 @@ fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     if awaited && best.is_none() {
         let reason = Reason::shut(
             "data-is-brought",
-            "no node has a database yet, and this cluster makes none by itself",
-            "the old version's cluster brings it: pgctl upgrade status there",
+            "no node has data yet, and this cluster is configured not to run initdb",
+            "The old cluster supplies the data. Run \"pgctl upgrade status\" on that cluster.",
         );
         return Decision::wait("wait-for-the-data", reason);
     }
@@ -112,15 +112,15 @@ pub(super) fn grant(view: &CoordinatorView<'_>, creator: NodeId) -> Decision<Clu
             Reason::shut(
                 "database-exists",
                 format!(
-                    "{} {}",
+                    "node \"{}\" {}",
                     view.name(creator),
                     match brings {
-                        true => "starts the database that it has",
-                        false => "creates the database",
+                        true => "is starting PostgreSQL on its existing data directory",
+                        false => "is initializing the database cluster",
                     }
                 ),
                 format!(
-                    "it is done; if it does not end, read the log of {}",
+                    "Wait for bootstrap to finish. If it does not, check the agent log on node \"{}\".",
                     view.name(creator)
                 ),
             ),
@@ -140,11 +140,14 @@ pub(super) fn grant(view: &CoordinatorView<'_>, creator: NodeId) -> Decision<Clu
         },
         why: match &view.state.following {
             Some(following) => format!(
-                "the cluster takes over from {}, and {} has most of it",
+                "promotion of the standby cluster of {}: node \"{}\" has the most WAL",
                 following.site,
                 view.name(creator)
             ),
-            None => format!("{} has the database", view.name(creator)),
+            None => format!(
+                "bootstrap from the data directory of node \"{}\"",
+                view.name(creator)
+            ),
         },
         sync: candidate::rule_for(view, creator, &BTreeMap::new()),
         released,

@@ -10,6 +10,7 @@ use crate::pg::Lsn;
 use crate::reason::Reason;
 use crate::schedule::Schedule;
 use crate::time::WallTime;
+use crate::units::{Size, Span};
 use crate::view::{NodeReport, Server};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -70,10 +71,7 @@ fn watch(view: &CoordinatorView<'_>, running: &Duty) -> Option<Decision<ClusterA
         began: running.claimed_at,
         ended: view.wall,
         outcome: DutyOutcome::Lost,
-        text: format!(
-            "nothing was heard of it for {} s",
-            view.now.since(*since).as_secs()
-        ),
+        text: format!("the job has not reported for {}", Span(view.now.since(*since))),
         drilled: Vec::new(),
     };
     Some(change("duty-lost", DutyChange::End { record }))
@@ -126,8 +124,13 @@ fn begin(view: &CoordinatorView<'_>, kind: DutyKind) -> Option<Decision<ClusterA
             "duty-waits",
             Reason::shut(
                 ID,
-                format!("a {} was due {} min ago, and {why}", kind.name(), late / 60_000),
-                "a standby streams, close behind, with a repository and room on its disk; see pgctl list and pgctl wal status",
+                format!(
+                    "the scheduled {} was due {} min ago, but no node can run it: {why}",
+                    kind.name(),
+                    late / 60_000
+                ),
+                "The job needs a streaming standby with low lag, a repository and free disk space. \
+                 Check \"pgctl list\" and \"pgctl wal status\".",
             ),
         )),
     }
@@ -161,7 +164,7 @@ fn scheduled(view: &CoordinatorView<'_>, kind: DutyKind) -> Option<Scheduled> {
     let window_ms = settings.backup_window_minutes.saturating_mul(60_000);
     if late >= window_ms {
         return skip(format!(
-            "it was due {} min ago, and backup_window_minutes is {}",
+            "the job was due {} min ago, and \"backup_window_minutes\" is {}",
             late / 60_000,
             settings.backup_window_minutes
         ));
@@ -169,7 +172,7 @@ fn scheduled(view: &CoordinatorView<'_>, kind: DutyKind) -> Option<Scheduled> {
     let attempts = view.state.duties.attempts(kind, due);
     if attempts >= ATTEMPTS {
         let last = view.state.duties.attempts_for(kind, due).last();
-        let last = last.map(|last| format!("; the last one, on {}: {}", last.node, last.text));
+        let last = last.map(|last| format!("; last error on node \"{}\": {}", last.node, last.text));
         return skip(format!("{attempts} attempts failed{}", last.unwrap_or_default()));
     }
     Some(Scheduled::Due(due))
@@ -227,7 +230,7 @@ fn candidate<'a>(
     let mut fit = Vec::new();
     for (id, member) in view.state.data_members() {
         match unfit(view, id, end) {
-            Some(why) => no.push(format!("{}: {why}", member.name)),
+            Some(why) => no.push(format!("node \"{}\" {why}", member.name)),
             None => fit.extend(view.fresh(id)),
         }
     }
@@ -299,44 +302,44 @@ fn any_node<'a>(
         )
     });
     best.map(|(report, _)| report)
-        .ok_or_else(|| "no node with a repository is heard of".to_owned())
+        .ok_or_else(|| "no node with a repository is reporting".to_owned())
 }
 
 /// Why a node is not asked; `None` if it may be.
 fn unfit(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<String> {
     let state = &view.state;
     if state.holder == Some(node) {
-        return Some("it is the primary".to_owned());
+        return Some("is the primary".to_owned());
     }
     if state.maintenance.contains(&node) {
-        return Some("it is in maintenance".to_owned());
+        return Some("is in maintenance".to_owned());
     }
     if state.fenced.contains_key(&node) {
-        return Some("it is fenced".to_owned());
+        return Some("is fenced".to_owned());
     }
     let Some(report) = view.fresh(node) else {
-        return Some("it is not heard of".to_owned());
+        return Some("is not reporting".to_owned());
     };
     if !archives(report) {
-        return Some("it has no repository".to_owned());
+        return Some("has no repository".to_owned());
     }
     if !well(report, &state.settings) {
-        return Some("its server or its disk is not well".to_owned());
+        return Some("has an unhealthy server or disk".to_owned());
     }
     let standby = match report.pg.as_ref().map(|pg| &pg.server) {
         Some(Server::Standby(standby)) => standby,
-        _ => return Some("its server is no standby".to_owned()),
+        _ => return Some("is not running as a standby".to_owned()),
     };
     if !standby
         .receiver
         .as_ref()
         .is_some_and(|receiver| receiver.streaming)
     {
-        return Some("it does not stream".to_owned());
+        return Some("is not streaming".to_owned());
     }
     let lag = end.map_or(0, |end| end.bytes_since(standby.replay));
     let most = state.settings.backup_lag_bytes;
-    (lag > most).then(|| format!("it is {lag} bytes behind, {most} are allowed"))
+    (lag > most).then(|| format!("is {} behind (limit: {})", Size(lag), Size(most)))
 }
 
 fn archives(report: &NodeReport) -> bool {

@@ -64,8 +64,8 @@ pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decis
         }) => {
             format!("{name} was shut down cleanly at {end}")
         }
-        Trouble::Receipt(_) => format!("the server of {name} was ended"),
-        Trouble::LeaseOver => format!("the lease of {name} ran out"),
+        Trouble::Receipt(_) => format!("PostgreSQL on node \"{name}\" was stopped"),
+        Trouble::LeaseOver => format!("the lease of node \"{name}\" expired"),
     };
     let ask = |rule: &str| {
         let wait_for = receipt.and_then(|receipt| receipt.clean_end).map(|end| end.lsn);
@@ -114,8 +114,9 @@ fn grant_or_wait(
     let Some(change) = candidate::best_grant(view, round, why) else {
         let reason = Reason::shut(
             "target-is-furthest",
-            "no node with a running server has pledged",
-            "start the server of a data node: its agent does so by itself",
+            "failover is waiting for a data node to pledge and report its WAL position",
+            "Agents start PostgreSQL and report automatically. If this persists, check the agent logs \
+             on the data nodes.",
         );
         if waited >= ASK_AGAIN {
             return ask("ask-release-again").because(reason);
@@ -142,9 +143,10 @@ fn grant_or_wait(
         let name = view.name(change.to);
         let reason = Reason::shut(
             "watchdog-armed",
-            format!("{name} requires a watchdog and has none that could be armed: {why}"),
+            format!("node \"{name}\" requires a watchdog, but cannot arm one: {why}"),
             format!(
-                "mend the device of {name}, or set fencing.watchdog = \"automatic\" there and restart its agent"
+                "Fix the watchdog device on node \"{name}\", or set fencing.watchdog = \"automatic\" \
+                 there and restart the agent."
             ),
         );
         return Decision::wait("wait-for-a-watchdog", reason).again(again, "ask for pledges again");
@@ -159,7 +161,7 @@ fn grant_or_wait(
             reasons: gates,
             ..Decision::rest("wait-for-answers")
         }
-        .again(until, "go on without them");
+        .again(until, "continue without the missing responses");
     }
     Decision {
         reasons: gates.clone(),
@@ -196,9 +198,9 @@ fn wait_for_target(
     }
     let reason = Reason::shut(
         "target-is-furthest",
-        format!("{} has not pledged yet", view.name(target)),
+        format!("target node \"{}\" has not pledged yet", view.name(target)),
         format!(
-            "it does, or after {} s another node takes over",
+            "If the target does not pledge within {} s, another node is promoted.",
             WAIT_FOR_TARGET.as_secs()
         ),
     );
@@ -227,7 +229,7 @@ fn drop_hopeless_order(
         .map(|gate| gate.found.as_str())
         .collect();
     let why = format!(
-        "{} could not be promoted within {} s: {}",
+        "could not promote node \"{}\" within {} s: {}",
         view.name(order.to),
         deadline.as_secs(),
         shut.join("; ")
@@ -299,8 +301,9 @@ fn ask_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> 
     }
     let reason = Reason::shut(
         "lease-over",
-        "this voter has heard nothing of the holder; the others are asked",
-        "a majority of the voters agrees that the lease is over, or the holder renews",
+        "this voter has received no lease renewal from the primary and is polling the other voters",
+        "Wait for the primary to renew the lease, or for a majority of the voters to confirm that it \
+         expired.",
     );
     let receipt = view.memory.receipt;
     Some(Decision::act("ask-the-voters", ClusterAction::AskBound { next, receipt }).because(reason))
@@ -314,8 +317,8 @@ fn hold_back(view: &CoordinatorView<'_>, trouble: &Trouble) -> Option<Decision<C
     {
         let reason = Reason::shut(
             "automation-is-on",
-            format!("paused: {}", pause.reason),
-            "pgctl resume, or pgctl failover --to NODE",
+            format!("automatic failover is paused: {}", pause.reason),
+            "Run \"pgctl resume\" or \"pgctl failover --to NODE\".",
         );
         return Some(Decision::wait("paused", reason));
     }
@@ -335,7 +338,8 @@ fn hold_back(view: &CoordinatorView<'_>, trouble: &Trouble) -> Option<Decision<C
             view.now.since(since).as_secs()
         ),
         format!(
-            "{} s have passed since then, or pgctl failover --to NODE",
+            "Automatic failover resumes {} s after that change. To fail over now, run \"pgctl failover \
+             --to NODE\".",
             pause.as_secs()
         ),
     );
@@ -372,7 +376,7 @@ pub(super) fn mend_stray_pledge(
         return None;
     }
     let why = format!(
-        "a voter had pledged to epoch {} while {} is well",
+        "a voter pledged to epoch {} although primary \"{}\" is healthy",
         epoch.next(),
         view.name(holder)
     );

@@ -50,7 +50,7 @@ pub(super) fn name_the_data(view: &CoordinatorView<'_>, holder: NodeId) -> Optio
     if view.state.level == 0 || !calm || !known {
         return None;
     }
-    let why = "from now on rules name data directories".to_owned();
+    let why = "synchronous rules now identify the data directory of each standby".to_owned();
     go_on_in_the_next(view, holder, "name-the-data", why, |rule: &SyncRule| {
         rule.clone().naming(|node| view.data_of(node))
     })

@@ -27,7 +27,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         ))
     };
     if view.state.holder == planned.to {
-        return drop("the node is the primary already".to_owned());
+        return drop("the target is already the primary".to_owned());
     }
     let age = |node| {
         let (at, _) = view.reports.reports.get(&node)?;
@@ -49,7 +49,9 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
                 ClusterAction::Propose(command),
             ))
         }
-        Err(unfit) if now > planned.due.0 + LATEST_MS => drop(format!("its time is over, and {unfit}")),
+        Err(unfit) if now > planned.due.0 + LATEST_MS => {
+            drop(format!("the scheduled time window has passed: {unfit}"))
+        }
         Err(_) => None,
     }
 }

@@ -84,9 +84,10 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
         return Some(match whose_turn(view, holder, order) {
             Ok(node) => act("restart-next", view, RestartAct::Begin { node }),
             // A time to come is no time at all if nothing could begin then.
-            Err(reason) if due > 0 && now > due + LATEST_MS => {
-                end(view, format!("its time is over: {}", reason.found))
-            }
+            Err(reason) if due > 0 && now > due + LATEST_MS => end(
+                view,
+                format!("the scheduled time window has passed: {}", reason.found),
+            ),
             Err(reason) => Next::Wait(reason),
         });
     };
@@ -102,17 +103,17 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
             let held = restarted.held.clone().unwrap_or_default();
             end(
                 view,
-                format!("{name}: {held}; it runs with the settings that it had before"),
+                format!("node \"{name}\" is running with its previous settings: {held}"),
             )
         }
         Some(_) if node == holder && serves(view, holder) => done(view, node),
         Some(_) if node != holder && streams(view, node) => done(view, node),
         None if node == holder && !order.in_place => hand_over(view, order),
-        None if node == holder && given_up => end(view, format!("{name} was not restarted")),
+        None if node == holder && given_up => end(view, format!("node \"{name}\" was not restarted")),
         _ => Next::Wait(Reason::shut(
             "server-is-back",
-            format!("{name} is being restarted"),
-            "it streams from the primary again: pgctl explain shows what it waits for",
+            format!("node \"{name}\" is restarting"),
+            "Wait for the node to return to service. Run \"pgctl explain\" to see what blocks it.",
         )),
     })
 }
@@ -139,10 +140,7 @@ fn hand_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Next {
     let request = order.switchover();
     let last = view.state.last_switchover.as_ref();
     if let Some(last) = last.filter(|last| last.request == request) {
-        return end(
-            view,
-            format!("the primary could not be handed over: {}", last.message),
-        );
+        return end(view, format!("could not switch over: {}", last.message));
     }
     let age = |node| {
         let (at, _) = view.reports.reports.get(&node)?;
@@ -161,7 +159,8 @@ fn hand_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Next {
         Err(unfit) => Next::Wait(Reason::shut(
             "another-node-takes-over",
             unfit.found,
-            "one can, or order it again with --in-place: nobody can write for that moment then",
+            "Wait for an eligible standby, or run \"pgctl restart --in-place\". Writes are unavailable \
+             during an in-place restart.",
         )),
     }
 }
@@ -186,10 +185,10 @@ fn whose_turn(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) 
         Reason::shut(
             "commits-go-on-meanwhile",
             format!(
-                "of {} each is needed by commits at the moment, or does not report",
+                "each remaining node is required for synchronous commits or is not reporting: {}",
                 names.join(", ")
             ),
-            "another standby streams: pgctl list",
+            "Wait for another standby to stream. Check \"pgctl list\".",
         )
     })
 }

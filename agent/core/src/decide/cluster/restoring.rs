@@ -16,10 +16,11 @@ pub(super) fn until_stopped(view: &CoordinatorView<'_>, holder: NodeId) -> Decis
     let reason = Reason::shut(
         ID,
         format!(
-            "{} shuts down, so that the cluster can be restored",
+            "primary \"{}\" is shutting down for an in-place restore",
             view.name(holder)
         ),
-        "its last session ends, or its lease runs out; pgctl restore --abort leaves everything as it is",
+        "Wait for the last session to end or the lease to expire. To cancel without changes, run \
+         \"pgctl restore --abort\".",
     );
     Decision::wait("restore-stopping", reason)
 }
@@ -48,11 +49,11 @@ pub(super) fn decide(
             let reason = Reason::shut(
                 ID,
                 format!(
-                    "the cluster is being restored on {}: {}",
+                    "an in-place restore is in progress on node \"{}\" ({})",
                     view.name(running.node),
                     running.phase.name()
                 ),
-                "pgctl restore --status, then --commit, --step or --abort",
+                "Check \"pgctl restore --status\", then use --commit, --step or --abort.",
             );
             Decision::wait("restore-under-way", reason)
         }
@@ -111,7 +112,7 @@ fn commit(
         to: running.node,
         cause: Cause::Restore,
         why: format!(
-            "a restore of the cluster on {} was committed",
+            "an in-place restore on node \"{}\" was committed",
             view.name(running.node)
         ),
         sync: candidate::rule_for(view, running.node, &released),

@@ -17,10 +17,10 @@ pub(super) fn until_stopped(view: &CoordinatorView<'_>, holder: NodeId) -> Decis
     let reason = Reason::shut(
         ID,
         format!(
-            "{} shuts down, so that the cluster can follow the other site",
+            "primary \"{}\" is shutting down so that this cluster can become a standby cluster",
             view.name(holder)
         ),
-        "its last session ends, or its lease runs out",
+        "Wait for the last session to end or the lease to expire.",
     );
     Decision::wait("site-stopping", reason)
 }
@@ -50,8 +50,8 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
     let Some(lead) = lead.or(view.state.creator) else {
         let reason = Reason::shut(
             "data-nodes-reported",
-            "no data node has been heard of",
-            "start their agents",
+            "no data node has reported",
+            "Start the agents on the data nodes.",
         );
         return Some(Decision::wait("wait-for-data-nodes", reason));
     };
@@ -66,8 +66,11 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
     if receives {
         let reason = Reason::shut(
             ID,
-            format!("{} still receives from the other site", view.name(lead)),
-            "it leaves it in a moment",
+            format!(
+                "node \"{}\" is still receiving WAL from the source cluster",
+                view.name(lead)
+            ),
+            "No action is needed. The node disconnects shortly.",
         );
         return Some(Decision::wait("wait-for-the-end-of-the-stream", reason));
     }

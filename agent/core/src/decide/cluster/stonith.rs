@@ -51,18 +51,19 @@ pub(super) fn beside(
     } else if let Some(ended) = progress.and_then(|progress| progress.ended)
         && decision.wake_at.is_none()
     {
-        decision = decision.again(ended.plus(pause), "try to turn the old primary off again");
+        decision = decision.again(ended.plus(pause), "retry powering off the old primary");
     }
     let found = match progress.and_then(|progress| progress.failure.as_deref()) {
-        Some(failure) => format!("{tries} attempts to turn {name} off failed, the last one so: {failure}"),
-        None => format!("{} turns {name} off", view.name(view.me)),
+        Some(failure) => format!("could not power off node \"{name}\" (attempts: {tries}): {failure}"),
+        None => format!("node \"{}\" is powering off node \"{name}\"", view.name(view.me)),
     };
     decision.because(Reason::shut(
         ID,
         found,
         format!(
-            "the device says that {name} is off; to try the device: pgctl fence test {name}; if you have seen that the \
-             machine is off: pgctl fence confirm {name}"
+            "Wait for the fence device to confirm the power-off, or test it with \"pgctl fence test \
+             {name}\". If you have verified that the machine is off, run \"pgctl fence confirm \
+             {name}\"."
         ),
     ))
 }

@@ -6,6 +6,7 @@ use crate::cluster::{Command, SwitchoverPhase, SyncMode};
 use crate::decide::Decision;
 use crate::ids::NodeId;
 use crate::reason::Reason;
+use crate::units::Size;
 use crate::view::Server;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,13 +20,17 @@ pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decis
     let since = view.memory.switchover_since.unwrap_or(view.now);
     let late = view.now.since(since) >= deadline;
     if running.epoch != view.state.epoch {
-        return Some(end(view, "the epoch that it was asked for is over"));
+        return Some(end(
+            view,
+            "the epoch in which the switchover was requested has ended",
+        ));
     }
     if running.phase == SwitchoverPhase::Stopping {
         let reason = Reason::shut(
             "old-primary-stopped",
-            format!("{} shuts down", view.name(holder)),
-            "its last session ends; `pgctl explain` on it names those in the way",
+            format!("primary \"{}\" is shutting down", view.name(holder)),
+            "Wait for the last session to end. Run \"pgctl explain\" on the primary to list the \
+             blocking sessions.",
         );
         return Some(Decision::wait("switchover-stopping", reason));
     }
@@ -50,14 +55,14 @@ pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decis
             .map(|r| r.found.clone())
             .collect();
         let what = if shut.is_empty() {
-            "the checkpoint on the primary did not end".to_owned()
+            "the checkpoint on the primary did not finish".to_owned()
         } else {
             shut.join("; ")
         };
         return Some(end(
             view,
             &format!(
-                "not ready within {} s: {what}; the old primary serves on",
+                "not ready within {} s: {what}; the primary is unchanged",
                 deadline.as_secs()
             ),
         ));
@@ -66,7 +71,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decis
         reasons,
         ..Decision::rest("switchover-preparing")
     };
-    Some(decision.again(since.plus(deadline), "give the switchover up"))
+    Some(decision.again(since.plus(deadline), "abort the switchover"))
 }
 
 fn end(view: &CoordinatorView<'_>, why: &str) -> Decision<ClusterAction> {
@@ -103,8 +108,11 @@ fn ready(view: &CoordinatorView<'_>, holder: NodeId, to: NodeId) -> Vec<Reason> 
     let Some(primary) = primary else {
         return vec![Reason::shut(
             "primary-serves",
-            format!("{} has not reported lately as a primary", view.name(holder)),
-            "it reports, or a failover happens",
+            format!(
+                "node \"{}\" has not recently reported as primary",
+                view.name(holder)
+            ),
+            "Wait for the node to report, or for a failover.",
         )];
     };
     let connection = primary
@@ -116,15 +124,22 @@ fn ready(view: &CoordinatorView<'_>, holder: NodeId, to: NodeId) -> Vec<Reason> 
     let streams = match behind {
         None => Reason::shut(
             "target-streams",
-            format!("{target} does not stream from the primary"),
-            format!("start {target}, and see `pgctl explain`"),
+            format!("node \"{target}\" is not streaming from the primary"),
+            format!("Start node \"{target}\" and check \"pgctl explain\"."),
         ),
         Some(bytes) if bytes > LAG_ALLOWED => Reason::shut(
             "target-streams",
-            format!("{target} is {bytes} bytes behind, {LAG_ALLOWED} are allowed"),
-            "it catches up, or choose another node",
+            format!(
+                "node \"{target}\" is {} behind (limit: {})",
+                Size(bytes),
+                Size(LAG_ALLOWED)
+            ),
+            "Wait for the standby to catch up, or choose another node.",
         ),
-        Some(bytes) => Reason::open("target-streams", format!("{target} is {bytes} bytes behind")),
+        Some(bytes) => Reason::open(
+            "target-streams",
+            format!("node \"{target}\" is {} behind", Size(bytes)),
+        ),
     };
     let in_sync = view.state.settings.sync_mode == SyncMode::Async
         || (!view.state.sync_unsettled()
@@ -134,21 +149,24 @@ fn ready(view: &CoordinatorView<'_>, holder: NodeId, to: NodeId) -> Vec<Reason> 
                 .zip(connection)
                 .is_some_and(|(rule, (replica, _))| rule.lists(replica)));
     let member = if in_sync {
-        Reason::open("target-in-sync", format!("{target} is in the synchronous set"))
+        Reason::open(
+            "target-in-sync",
+            format!("node \"{target}\" is in the synchronous set"),
+        )
     } else {
         Reason::shut(
             "target-in-sync",
-            format!("{target} is not in the synchronous set, or the set is changing"),
-            "it joins by itself once it streams, unless it is in maintenance",
+            format!("node \"{target}\" is not in the synchronous set, or the set is changing"),
+            "A streaming standby joins the set automatically unless it is in maintenance.",
         )
     };
     let alive = if view.fresh(to).is_some() {
-        Reason::open("target-reports", format!("{target} reports"))
+        Reason::open("target-reports", format!("node \"{target}\" is reporting"))
     } else {
         Reason::shut(
             "target-reports",
-            format!("{target} has not reported lately"),
-            format!("start the agent of {target}"),
+            format!("node \"{target}\" has not reported recently"),
+            format!("Start the agent on node \"{target}\"."),
         )
     };
     vec![alive, streams, member, free_to_release(view, to)]
@@ -166,7 +184,7 @@ fn free_to_release(view: &CoordinatorView<'_>, to: NodeId) -> Reason {
     if free(&to) && view.state.voters.majority(&voters) {
         return Reason::open(
             ID,
-            "a majority of the voters, and the target, can release the lease at once",
+            "the target and a majority of the voters can release the lease immediately",
         );
     }
     let restarted: Vec<String> = view
@@ -183,9 +201,9 @@ fn free_to_release(view: &CoordinatorView<'_>, to: NodeId) -> Reason {
     Reason::shut(
         ID,
         format!(
-            "{} has just restarted, or does not report: it would release nothing yet",
+            "agents that just restarted or are not reporting cannot release the lease yet: {}",
             restarted.join(", ")
         ),
-        "nothing: it is over within the length of a promise, see `pgctl config check`",
+        "Wait for their promises to expire. \"pgctl config check\" shows the promise duration.",
     )
 }

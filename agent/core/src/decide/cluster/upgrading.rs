@@ -15,8 +15,12 @@ const SILENT: Duration = Duration::from_secs(30);
 pub(super) fn until_stopped(view: &CoordinatorView<'_>, holder: NodeId) -> Decision<ClusterAction> {
     let reason = Reason::shut(
         ID,
-        format!("{} shuts down, so that pg_upgrade can begin", view.name(holder)),
-        "its last session ends, or its lease runs out; pgctl upgrade abort leaves everything as it is",
+        format!(
+            "primary \"{}\" is shutting down for pg_upgrade",
+            view.name(holder)
+        ),
+        "Wait for the last session to end or the lease to expire. To cancel without changes, run \
+         \"pgctl upgrade abort\".",
     );
     Decision::wait("upgrade-stopping", reason)
 }
@@ -56,16 +60,17 @@ pub(super) fn decide(
             return Decision::act("converter-is-silent", ClusterAction::Propose(command(act)));
         }
         UpgradePhase::Converting => (
-            format!("pg_upgrade is at work on {}", view.name(holder)),
-            "it ends; pgctl upgrade abort gives it up, and the old version serves again",
+            format!("pg_upgrade is running on node \"{}\"", view.name(holder)),
+            "Wait for pg_upgrade to finish, or run \"pgctl upgrade abort\" to return to the old version.",
         ),
         UpgradePhase::RollingBack => (
-            "the new version's servers are being ended".to_owned(),
-            "a majority of the agents has ended them: start those that do not run",
+            "the servers of the new cluster are being stopped".to_owned(),
+            "A majority of the agents must confirm the stop. Start any agents that are down.",
         ),
         _ => (
-            format!("version {} serves instead", upgrade.to),
-            "pgctl upgrade rollback leads back, and loses what was written since",
+            format!("this cluster was replaced by a PostgreSQL {} cluster", upgrade.to),
+            "To return to the old version, run \"pgctl upgrade rollback\". This loses all writes made \
+             since the upgrade.",
         ),
     };
     Decision::wait("upgrade-under-way", Reason::shut(ID, found, next))

@@ -18,6 +18,7 @@ use crate::cluster::{Command, SwitchoverPhase};
 use crate::ids::RequestId;
 use crate::reason::Reason;
 use crate::time::WallTime;
+use crate::units::Size;
 use crate::view::Server;
 use crate::vitals::{CRASH_LOOP, CRASH_WINDOW_MS, Vitals};
 use std::time::Duration;
@@ -56,7 +57,7 @@ pub fn give_way(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             "disk-stalls",
             NodeAction::Fence {
                 epoch,
-                why: format!("the disk of {path} {why}"),
+                why: format!("the disk of \"{path}\" {why}"),
             },
         ));
     }
@@ -67,7 +68,7 @@ pub fn give_way(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             NodeAction::Fence {
                 epoch,
                 why: format!(
-                    "{what} has had no answer for {}: {}",
+                    "the health probe for {what} has had no answer for {}: {}",
                     seconds(pulse.silent_ms),
                     pulse.why
                 ),
@@ -134,7 +135,7 @@ fn stalled(view: &NodeView<'_>) -> Option<(String, String)> {
         let silent = seconds(disk.pulse.silent_ms);
         (
             disk.path.clone(),
-            format!("has taken no write for {silent}: {}", disk.pulse.why),
+            format!("has not completed a write for {silent}: {}", disk.pulse.why),
         )
     })
 }
@@ -157,9 +158,12 @@ fn serves_under_lease(view: &NodeView<'_>) -> bool {
 /// Why nothing is done about what ails the server.
 fn hands_off(view: &NodeView<'_>) -> Option<&'static str> {
     if view.state.pause.is_some() {
-        Some("nothing while automation is paused: pgctl resume")
+        Some("The agent takes no action while the cluster is paused. Run \"pgctl resume\".")
     } else if view.state.maintenance.contains(&view.me) {
-        Some("nothing while the node is in maintenance: pgctl member maintenance NODE off")
+        Some(
+            "The agent takes no action while the node is in maintenance. Run \"pgctl member maintenance \
+             NODE off\".",
+        )
     } else {
         None
     }
@@ -173,25 +177,25 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
     let (what, pulse) = vitals.slowest();
     if pulse.is_late() {
         let found = format!(
-            "{what} has had no answer for {}: {}",
+            "the health probe for {what} has had no answer for {}: {}",
             seconds(pulse.silent_ms),
             pulse.why
         );
         let next = match (hands_off(view), holds) {
             (Some(why), _) => why.to_owned(),
             (None, true) if waits_for_its_disk(vitals) => {
-                "its disk goes on: see disk-takes-writes".to_owned()
+                "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
             }
             (None, true) => format!(
-                "it answers, or is ended after {}; {}",
+                "PostgreSQL is killed if it does not respond for {}. {}",
                 seconds(patience_ms(view)),
                 match successor(view) {
-                    Ok(to) => format!("{} could take over", view.state.name_of(to)),
-                    Err(why) => format!("it then starts again here, for {why}"),
+                    Ok(to) => format!("Node \"{}\" can take over.", view.state.name_of(to)),
+                    Err(why) => format!("It then restarts on this node, because {why}."),
                 }
             ),
             (None, false) => {
-                "look for a stopped process, exhausted memory or a stalled disk; restart the server"
+                "Check for a stopped process, exhausted memory or a stalled disk, then restart PostgreSQL."
                     .to_owned()
             }
         };
@@ -199,7 +203,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
     }
     for disk in vitals.disks.iter().filter(|disk| disk.pulse.is_late()) {
         let found = format!(
-            "the disk of {} ({}) has taken no write for {}: {}",
+            "the disk of \"{}\" ({}) has not completed a write for {}: {}",
             disk.path,
             disk.purpose(),
             seconds(disk.pulse.silent_ms),
@@ -209,13 +213,13 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             (Some(why), _) => why.to_owned(),
             (None, true) => match successor(view) {
                 Ok(to) => format!(
-                    "it goes on, or after {} {} takes over",
+                    "If the stall lasts {}, node \"{}\" takes over.",
                     seconds(view.state.settings.io_stall_after_ms),
                     view.state.name_of(to)
                 ),
-                Err(why) => format!("it goes on; nobody takes over, for {why}"),
+                Err(why) => format!("Check the disk. Failover is not possible, because {why}."),
             },
-            (None, false) => "mend the disk: the kernel's log says what it waits for".to_owned(),
+            (None, false) => "Check the kernel log for the cause of the stall, and fix the disk.".to_owned(),
         };
         reasons.push(Reason::shut("disk-takes-writes", found, next));
     }
@@ -226,26 +230,31 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
     {
         reasons.push(Reason::shut(
             "connections-are-free",
-            format!("{} of {} connections are in use", connections.used, connections.limit),
-            "the server works on, and nothing is done: end idle sessions, put a pooler before it, or raise max_connections",
+            format!(
+                "{} of {} connections are in use",
+                connections.used, connections.limit
+            ),
+            "PostgreSQL keeps running, and the agent takes no action. Terminate idle sessions, use a \
+             connection pooler, or increase \"max_connections\".",
         ));
     }
     if vitals.crash_loops() {
         reasons.push(Reason::shut(
             "server-stays-up",
             format!(
-                "the server ended soon after its start, {} times within {}",
+                "PostgreSQL exited shortly after startup {} times within {}",
                 vitals.crashes,
                 seconds(CRASH_WINDOW_MS)
             ),
-            "read its log, and mend what it says; it is started again after a pause",
+            "Fix the error shown in the server log. The agent restarts PostgreSQL after a delay.",
         ));
     }
     if !view.pg.without_effect.is_empty() {
         reasons.push(Reason::shut(
             "settings-take-effect",
-            format!("without effect: {}", view.pg.without_effect.join("; ")),
-            "put the setting right where you made it, or take it out; one of postgres.parameters is read when the agent starts",
+            format!("settings have no effect: {}", view.pg.without_effect.join("; ")),
+            "Correct or remove each setting where it is defined. Changes to \"postgres.parameters\" in \
+             node.toml require an agent restart.",
         ));
     }
     reasons
@@ -256,23 +265,22 @@ fn room(view: &NodeView<'_>, holds: bool) -> Vec<Reason> {
     let full = view.pg.vitals.disks.iter().filter(|disk| disk.is_full(reserve));
     full.map(|disk| {
         let found = format!(
-            "the volume of {} ({}) has {} bytes free of {}, fewer than {}{}",
+            "the volume of \"{}\" ({}) has {} free of {}, below the reserve of {}{}",
             disk.path,
             disk.purpose(),
-            disk.free_bytes.unwrap_or_default(),
-            disk.total_bytes,
-            disk.full_below(reserve),
+            Size(disk.free_bytes.unwrap_or_default()), Size(disk.total_bytes), Size(disk.full_below(reserve)),
             if disk.ballast_bytes == 0 {
-                "; its ballast is used up"
+                "; no ballast file is left"
             } else {
                 ""
             }
         );
-        let free = "make room: drop or move data, look for slots that keep WAL and for archiving that fails";
+        let free = "Free disk space: drop or move data, and check for replication slots that retain WAL and for \
+         archiving failures.";
         let next = match (disk.wal && holds, hands_off(view)) {
             (true, None) => match successor(view) {
-                Ok(to) => format!("{} takes over; {free}", view.state.name_of(to)),
-                Err(why) => format!("the primary stays, for {why}; {free}"),
+                Ok(to) => format!("Node \"{}\" takes over. {free}", view.state.name_of(to)),
+                Err(why) => format!("The primary role cannot move, because {why}. {free}"),
             },
             _ => free.to_owned(),
         };

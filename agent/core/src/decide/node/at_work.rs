@@ -21,7 +21,11 @@ pub fn decide_at_work(view: &NodeView<'_>, doing: &str) -> Decision<NodeAction> 
     let mut decision = end.flatten().unwrap_or_else(|| {
         Decision::wait(
             "server-at-work",
-            Reason::shut("server-free", format!("{doing} is at work"), "it ends"),
+            Reason::shut(
+                "server-free",
+                format!("an operation is in progress: {doing}"),
+                "Wait for the operation to finish.",
+            ),
         )
     });
     decision.reasons.extend(ailing::reasons(view));

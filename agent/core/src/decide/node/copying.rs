@@ -6,6 +6,7 @@ use super::{BackupSight, Decision, NodeAction, NodeView};
 use crate::ids::NodeId;
 use crate::pg::Lsn;
 use crate::reason::Reason;
+use crate::units::Size;
 use crate::view::{NodeReport, Server};
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +36,10 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
     let backup = match from_repository(view) {
         Ok(Some(backup)) => {
             let found = format!(
-                "it is restored from backup {}, {} bytes; the WAL since {} comes from the archive",
-                backup.id, backup.bytes, backup.start
+                "restoring the data directory from backup \"{}\" ({}), with archived WAL from {}",
+                backup.id,
+                Size(backup.bytes),
+                backup.start
             );
             let backup = backup.id.clone();
             return Decision::act("restore-a-backup", NodeAction::Restore { backup, epoch })
@@ -52,10 +55,16 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
                 Some(from) => Decision::act("copy-from-standby", NodeAction::Copy { from, epoch }).because(
                     Reason::open(
                         ID,
-                        format!("it is copied from the standby {name}; no backup: {backup}"),
+                        format!("copying the data directory from standby \"{name}\": {backup}"),
                     ),
                 ),
-                None => from_primary(view, holder, primary, &backup, "its address is not known"),
+                None => from_primary(
+                    view,
+                    holder,
+                    primary,
+                    &backup,
+                    "the address of the standby is unknown",
+                ),
             }
         }
         Err(why) => from_primary(view, holder, primary, &backup, &why),
@@ -73,22 +82,23 @@ fn from_primary(
     Decision::act("copy-from-primary", NodeAction::Copy { from, epoch }).because(Reason::shut(
         ID,
         format!(
-            "it is copied from the primary {}; no backup: {backup}; no standby: {standby}",
+            "copying the data directory from primary \"{}\": {backup}, and {standby}",
             view.state.name_of(holder)
         ),
-        "nothing need be done; a backup in a repository would spare the primary (pgctl backup create)",
+        "No action is needed. To keep future copies off the primary, create a backup with \"pgctl \
+         backup create\".",
     ))
 }
 
 /// The backup to restore; `Ok(None)` while it is not known whether there is one.
 fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a BackupSight>, String> {
     if view.memory.failed_rungs.contains(&Rung::Repository) {
-        return Err("the last one could not be used".to_owned());
+        return Err("the last restore from a backup failed".to_owned());
     }
     let Some(looked) = &view.backup else {
         return Ok(None);
     };
-    let backup = looked.as_ref().ok_or("there is none")?;
+    let backup = looked.as_ref().ok_or("no backup is available")?;
     let primary = view
         .holder
         .as_ref()
@@ -97,20 +107,24 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a BackupSight>
             Server::Primary(primary) => Some(primary),
             _ => None,
         })
-        .ok_or("the primary does not tell where it is")?;
+        .ok_or("no backup can be chosen without the primary's WAL position")?;
     let on_line = backup.timeline == primary.position.timeline
         || primary
             .history
             .end_of(backup.timeline)
             .is_some_and(|end| backup.stop <= end);
     if !on_line {
-        return Err(format!("{} is not on the primary's line", backup.id));
+        return Err(format!(
+            "backup \"{}\" is not in the primary's timeline history",
+            backup.id
+        ));
     }
     let replay = primary.position.lsn.bytes_since(backup.start);
     if replay > backup.bytes.max(REPLAY_ALWAYS) {
         return Err(format!(
-            "{} would have to replay {replay} bytes of WAL, more than a copy has",
-            backup.id
+            "backup \"{}\" needs {} of WAL replay, more than the size of a copy",
+            backup.id,
+            Size(replay)
         ));
     }
     Ok(Some(backup))
@@ -119,7 +133,7 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a BackupSight>
 /// The standby that is least behind, of those that stream in this epoch.
 fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, String> {
     if view.memory.failed_rungs.contains(&Rung::Standby) {
-        return Err("the last copy of one failed".to_owned());
+        return Err("the last copy from a standby failed".to_owned());
     }
     let state = &view.state;
     let fit = view.peers.iter().filter_map(|report| {
@@ -132,7 +146,7 @@ fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, String> {
     });
     fit.max_by_key(|(position, node)| (*position, std::cmp::Reverse(*node)))
         .map(|(_, node)| node)
-        .ok_or_else(|| "none streams".to_owned())
+        .ok_or_else(|| "no eligible standby is streaming".to_owned())
 }
 
 /// How far the standby's WAL reaches, if it follows the holder of this epoch and is well.

@@ -13,16 +13,19 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             "another-node-creates",
             Reason::shut(
                 "database-exists",
-                format!("{} creates the database", view.state.name_of(creator)),
-                "it is done",
+                format!(
+                    "node \"{}\" is bootstrapping the cluster",
+                    view.state.name_of(creator)
+                ),
+                "Wait for bootstrap to finish.",
             ),
         ),
         None => Decision::wait(
             "no-creator-yet",
             Reason::shut(
                 "creator-chosen",
-                "the cluster has not yet chosen the node that creates the database",
-                "every data node of the member list has reported: start the agents that are missing",
+                "the bootstrap node has not been chosen yet",
+                "Every data node in the member list must report first. Start the missing agents.",
             ),
         ),
     }
@@ -50,8 +53,8 @@ fn create(view: &NodeView<'_>) -> Decision<NodeAction> {
         let reason = Reason::shut(
             "primary-is-a-member",
             "cannot bootstrap from this data directory: it is a standby, and its primary is not a cluster member",
-            "list every node in cluster.members, empty each agent's state_dir, and restart the agents; \
-             if the primary is permanently gone, promote this server with pg_ctl promote",
+            "List every node in \"cluster.members\", empty each agent's \"state_dir\", and restart the \
+             agents. If the primary is permanently gone, promote this server with \"pg_ctl promote\".",
         );
         return Decision::wait("standby-of-an-external-primary", reason);
     }
@@ -65,8 +68,8 @@ fn create(view: &NodeView<'_>) -> Decision<NodeAction> {
             "data-broken",
             Reason::shut(
                 "data-is-whole",
-                "a rewind was interrupted",
-                "the newest state reaches this node, and it is rewound or copied again",
+                "pg_rewind was interrupted",
+                "The node is rewound or reinitialized when it receives the current cluster state.",
             ),
         ),
         Server::Down => Decision::act("start-to-be-promoted", NodeAction::Start { conf: view.alone() }),

@@ -9,8 +9,8 @@ pub(super) fn decide(view: &NodeView<'_>, fence: &HandFence) -> Decision<NodeAct
     let epoch = view.state.epoch;
     let reason = Reason::shut(
         "not-fenced-by-hand",
-        format!("this node is fenced by hand: {}", fence.reason),
-        format!("pgctl unfence {}", view.state.name_of(view.me)),
+        format!("this node was fenced manually: {}", fence.reason),
+        format!("Run \"pgctl unfence {}\".", view.state.name_of(view.me)),
     );
     if view.state.holder == Some(view.me) && view.lease.fenced < epoch {
         // Its receipt lets the others go on at once.

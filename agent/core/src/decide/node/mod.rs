@@ -291,10 +291,11 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             let reason = Reason::shut(
                 "newest-epoch-known",
                 format!(
-                    "{why} that this agent knows of; it has pledged to epoch {}, and knows of epoch {}",
+                    "{why} known to this agent (pledged epoch: {}, latest known epoch: {})",
                     view.pledge, view.state.epoch
                 ),
-                "the newest state reaches this agent, or that epoch is granted: start the other agents",
+                "Start the other agents, so that this agent receives the current cluster state or the \
+                 pledged epoch is granted.",
             );
             let decision = Decision::wait("wait-for-the-newest-epoch", reason);
             match view.state.level {
@@ -343,12 +344,12 @@ fn strays(view: &NodeView<'_>) -> Option<String> {
     };
     match (&pg.server, &pg.control) {
         (Server::Primary(primary), _) if !granted(primary.position.timeline) => Some(format!(
-            "it was writable at {}, without a grant",
+            "the server was writable at {} without a grant",
             primary.position
         )),
         (Server::Down, Some(control)) if !pg.unrecovered && state.wrote_without_a_grant(view.me, control) => {
             Some(format!(
-                "it was writable on timeline {} or after it, without a grant",
+                "the server was writable on timeline {} or later without a grant",
                 control.newest_timeline()
             ))
         }
@@ -364,14 +365,18 @@ fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
                 Reason::shut(
                     "data-directory-usable",
                     why.clone(),
-                    "mend the data directory as the text says",
+                    "Fix the reported problem with the data directory.",
                 ),
             );
         }
         Server::Busy { job } => {
             return Decision::wait(
                 "job-at-work",
-                Reason::shut("server-free", format!("{job} is at work"), "it ends"),
+                Reason::shut(
+                    "server-free",
+                    format!("an operation is in progress: {job}"),
+                    "Wait for the operation to finish.",
+                ),
             );
         }
         Server::NoData | Server::Down | Server::Starting | Server::Standby(_) => {}
@@ -403,10 +408,10 @@ fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
             Reason::shut(
                 "automation-is-on",
                 format!(
-                    "the server does not run, and automation is paused: {}",
+                    "PostgreSQL is not running, and the cluster is paused: {}",
                     pause.reason
                 ),
-                "pgctl resume, or start the server by hand",
+                "Run \"pgctl resume\", or start PostgreSQL manually.",
             ),
         );
     }
@@ -420,8 +425,8 @@ fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
 fn foreign_data(ours: SystemId, found: SystemId) -> Decision<NodeAction> {
     let reason = Reason::shut(
         "data-is-of-this-cluster",
-        format!("the data directory has system id {found}, the cluster's is {ours}"),
-        "nothing was touched: give the agent an empty data_dir, or move the foreign data away",
+        format!("the data directory has system identifier {found}, but the cluster has {ours}"),
+        "Nothing was changed. Set \"data_dir\" to an empty directory, or move the existing data away.",
     );
     Decision::wait("foreign-data", reason)
 }

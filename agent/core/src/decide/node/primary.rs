@@ -4,6 +4,7 @@ use super::{Conf, Decision, Grant, NodeAction, NodeView, ailing, sync};
 use crate::cluster::SwitchoverPhase;
 use crate::ids::NodeId;
 use crate::reason::Reason;
+use crate::units::Span;
 use crate::view::{PrimaryView, Server, StandbyView, WatchdogState};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             "server-died",
             NodeAction::Fence {
                 epoch,
-                why: "the server died".to_owned(),
+                why: "PostgreSQL exited unexpectedly".to_owned(),
             },
         ),
         // It cannot serve, and while it kept its lease nobody else could.
@@ -34,7 +35,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
                 "holder-cannot-start",
                 NodeAction::Fence {
                     epoch,
-                    why: "its data is not whole, or its server does not start".to_owned(),
+                    why: "the data directory is inconsistent, or PostgreSQL fails to start".to_owned(),
                 },
             )
         }
@@ -43,15 +44,18 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             "holder-crash-loops",
             NodeAction::Fence {
                 epoch,
-                why: format!("{} starts of the server did not last", view.pg.vitals.crashes),
+                why: format!(
+                    "PostgreSQL exited shortly after startup {} times",
+                    view.pg.vitals.crashes
+                ),
             },
         ),
         Server::Down if is_damaged(view) => Decision::wait(
             "data-broken",
             Reason::shut(
                 "data-is-whole",
-                "a rewind was interrupted",
-                "another node becomes the primary",
+                "pg_rewind was interrupted",
+                "Wait for another node to become primary.",
             ),
         ),
         Server::Down => match view.may_retry() {
@@ -65,7 +69,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             "writable-after-its-fence",
             NodeAction::Fence {
                 epoch,
-                why: "the epoch is over".to_owned(),
+                why: "the epoch has ended".to_owned(),
             },
         ),
         Server::Primary(primary) => keep(view, primary),
@@ -73,7 +77,11 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::Starting => Decision::rest("server-starting"),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
-            Reason::shut("server-answers", why.clone(), "it answers, or it is ended"),
+            Reason::shut(
+                "server-answers",
+                why.clone(),
+                "The agent kills PostgreSQL if it remains unresponsive.",
+            ),
         ),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::rest("server-not-free"),
     }
@@ -92,7 +100,7 @@ pub(super) fn turned_off(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         "turned-off-in-this-epoch",
         NodeAction::Fence {
             epoch,
-            why: format!("this machine was turned off under epoch {epoch}"),
+            why: format!("this machine was powered off by STONITH in epoch {epoch}"),
         },
     ))
 }
@@ -110,7 +118,7 @@ pub(super) fn yields(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         "ordered-to-yield",
         NodeAction::Fence {
             epoch,
-            why: format!("failover to {to} was ordered"),
+            why: format!("a manual failover to node \"{to}\" was requested"),
         },
     ))
 }
@@ -130,8 +138,8 @@ fn wait_for_new_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
         "needs-a-new-epoch",
         Reason::shut(
             "epoch-not-over",
-            format!("epoch {} is over on this node", view.state.epoch),
-            "the coordinator grants a new one, to this node or to another",
+            format!("epoch {} has ended on this node", view.state.epoch),
+            "Wait for the coordinator to grant a new epoch to this or another node.",
         ),
     )
 }
@@ -142,7 +150,7 @@ fn unguarded(view: &NodeView<'_>) -> Option<Reason> {
     Some(Reason::shut(
         "guard-is-up",
         why,
-        "the agent starts a guard by itself; its log says what keeps it from that",
+        "The agent starts the guard automatically. If this persists, check the agent log.",
     ))
 }
 
@@ -165,7 +173,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
             "not-the-data-that-were-granted",
             NodeAction::Fence {
                 epoch,
-                why: "the data directory is not the one that the epoch was granted with".to_owned(),
+                why: "the data directory was replaced after the epoch was granted".to_owned(),
             },
         );
     }
@@ -173,8 +181,8 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
         let reason = unguarded(view).unwrap_or_else(|| {
             Reason::shut(
                 "lease-valid",
-                format!("no majority of the voters has confirmed epoch {epoch} to this node yet"),
-                "a majority of the agents answers: start them, or restore the network",
+                format!("a majority of the voters has not yet confirmed the lease for epoch {epoch}"),
+                "A majority of the agents must be reachable. Start them, or restore the network.",
             )
         });
         return Decision::wait("no-lease-yet", reason);
@@ -232,7 +240,7 @@ fn without_watchdog(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             Reason::shut(
                 "watchdog-armed",
                 "the lease is held, and the watchdog is being armed",
-                "it is armed within a moment",
+                "No action is needed.",
             ),
         )),
         // Another node may have one that works.
@@ -240,7 +248,10 @@ fn without_watchdog(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             "watchdog-cannot-be-armed",
             NodeAction::Fence {
                 epoch,
-                why: format!("fencing.watchdog = required: {}", watchdog.detail),
+                why: format!(
+                    "could not arm the watchdog that \"fencing.watchdog\" requires: {}",
+                    watchdog.detail
+                ),
             },
         )),
     }
@@ -272,7 +283,7 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
             "not-promoted-under-this-epoch",
             NodeAction::Fence {
                 epoch,
-                why: "the server writes on a timeline of an older epoch".to_owned(),
+                why: "the server is writable on the timeline of an earlier epoch".to_owned(),
             },
         );
     }
@@ -336,7 +347,10 @@ fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
             "adoption-failed",
             NodeAction::Fence {
                 epoch,
-                why: format!("no majority confirmed epoch {epoch} within {patience:?}"),
+                why: format!(
+                    "a majority of the voters did not confirm epoch {epoch} within {}",
+                    Span(patience)
+                ),
             },
         ),
         Some(since) => Decision::wait(
@@ -345,13 +359,13 @@ fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
                 Reason::shut(
                     "lease-valid",
                     format!("asking the voters to confirm epoch {epoch}"),
-                    "a majority answers",
+                    "Wait for a majority of the voters to respond.",
                 )
             }),
         )
         .again(
             since.plus(patience + Duration::from_millis(1)),
-            "give the adoption up",
+            "abort the adoption",
         ),
         None => Decision::rest("adopting").again(view.now, "begin the adoption"),
     }

@@ -22,7 +22,8 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             // An agent that has just started may not know of it yet.
             None => Some(wait(
                 view,
-                "the state of this agent does not have the restore of its data yet",
+                "the data directory was restored, but this agent's cluster state does not include the \
+                 restore yet",
             )),
         };
     }
@@ -32,7 +33,10 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let has_old_data = view.memory.restored.is_none();
     if running.phase == RestorePhase::Stopping {
         if !has_old_data {
-            return Some(wait(view, "this agent is behind: its node restores already"));
+            return Some(wait(
+                view,
+                "this node is already restoring, but the agent's cluster state is out of date",
+            ));
         }
         return holds.then(|| stop_for_restore(view));
     }
@@ -52,7 +56,7 @@ fn wait(view: &NodeView<'_>, found: &str) -> Decision<NodeAction> {
         Some(running) => format!("{found} ({})", running.phase.name()),
         None => found.to_owned(),
     };
-    let next = "pgctl restore --status, then --commit, --step or --abort";
+    let next = "Check \"pgctl restore --status\", then use --commit, --step or --abort.";
     Decision::wait("restore-under-way", Reason::shut(ID, found, next))
 }
 
@@ -74,7 +78,7 @@ pub(super) fn end_the_epoch(
 }
 
 fn stop_for_restore(view: &NodeView<'_>) -> Decision<NodeAction> {
-    end_the_epoch(view, "the cluster is stopped to be restored", |why| {
+    end_the_epoch(view, "the cluster is stopped for an in-place restore", |why| {
         wait(view, why)
     })
 }
@@ -99,8 +103,8 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
     let current = restored.filter(|restored| restored.round == running.round);
     match (&view.pg.server, current) {
         (Server::Busy { .. } | Server::Unusable { .. }, _) => Decision::rest("server-not-free"),
-        (Server::Starting, Some(_)) => wait(view, "the restored server recovers"),
-        (Server::Unresponsive { .. }, Some(_)) => wait(view, "the restored server does not answer"),
+        (Server::Starting, Some(_)) => wait(view, "the restored server is in recovery"),
+        (Server::Unresponsive { .. }, Some(_)) => wait(view, "the restored server is not responding"),
         (Server::Standby(standby), Some(restored)) => tell(view, running, restored, standby),
         (Server::Starting | Server::Standby(_) | Server::Unresponsive { .. }, None) => {
             Decision::act("stop-to-restore", NodeAction::Stop)
@@ -141,10 +145,16 @@ fn tell(
     standby: &StandbyView,
 ) -> Decision<NodeAction> {
     if running.phase != RestorePhase::Restoring {
-        return wait(view, "the restored server can be read, and nobody can write");
+        return wait(
+            view,
+            "the restored server is read-only, and writes are unavailable",
+        );
     }
     if !standby.replay_paused {
-        return wait(view, "the restored server has not reached its target yet");
+        return wait(
+            view,
+            "the restored server has not reached the recovery target yet",
+        );
     }
     let reached = RestoreReached {
         position: standby.position,
@@ -177,7 +187,9 @@ fn put_back(view: &NodeView<'_>, restored: &RestoredData) -> Decision<NodeAction
                     id: restored.id.clone(),
                 },
             ),
-            Err(at) => Decision::rest("put-back-failed").again(at, "try to put the old data back"),
+            Err(at) => {
+                Decision::rest("put-back-failed").again(at, "retry moving the previous data directory back")
+            }
         },
         Server::Starting | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
             Decision::act("stop-to-put-back", NodeAction::Stop)

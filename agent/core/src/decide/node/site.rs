@@ -23,18 +23,19 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let following = view.state.following.as_ref()?;
     if following.phase == SitePhase::Stopping {
         let stopped = |found: &str| {
-            let next = "a majority of the voters confirms it, and the servers start again as standbys";
+            let next = "The servers restart as standbys after a majority of the voters confirms the stop.";
             Decision::wait("site-stopping", Reason::shut(ID, found, next))
         };
-        let why = "the cluster is stopped to follow another site";
+        let why = "the cluster is stopped to become a standby cluster";
         let holds = view.state.holder == Some(view.me);
         return holds.then(|| restoring::end_the_epoch(view, why, stopped));
     }
     let Some(lead) = view.state.creator else {
         let reason = Reason::shut(
             ID,
-            format!("the cluster follows {}", following.site),
-            "the node that streams from there is chosen: the agents of the data nodes have to run",
+            format!("this cluster is a standby cluster of {}", following.site),
+            "Start the agents on the data nodes, so that one can be chosen to stream from the source \
+             cluster.",
         );
         return Some(Decision::wait("no-leader-of-the-site", reason));
     };
@@ -52,8 +53,11 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let Some(conf) = conf else {
         let reason = Reason::shut(
             "holder-address-known",
-            format!("no PostgreSQL address of {} is known", view.state.name_of(lead)),
-            "its agent announces postgres.advertise",
+            format!(
+                "the PostgreSQL address of node \"{}\" is unknown",
+                view.state.name_of(lead)
+            ),
+            "Wait for the agent on that node to announce its \"postgres.advertise\" address.",
         );
         return Some(Decision::wait("holder-has-no-address", reason));
     };
@@ -65,7 +69,7 @@ fn run(view: &NodeView<'_>, lead: NodeId, outside: &Upstream, conf: Conf) -> Dec
         Server::NoData => copy(view, lead, outside),
         Server::Down => bring_back(view, outside, conf),
         Server::Standby(_) if view.memory.copy_ordered => {
-            set_aside(outside, "an operator has ordered a new copy".to_owned())
+            set_aside(outside, "reinitialization was requested".to_owned())
         }
         Server::Standby(_) if view.conf.as_ref() != Some(&conf) => Decision::act(
             "follow-the-other-site",
@@ -77,7 +81,11 @@ fn run(view: &NodeView<'_>, lead: NodeId, outside: &Upstream, conf: Conf) -> Dec
         Server::Starting => Decision::rest("server-starting"),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
-            Reason::shut("server-answers", why.clone(), "it answers"),
+            Reason::shut(
+                "server-answers",
+                why.clone(),
+                "Wait for PostgreSQL to respond. If this persists, check the server log.",
+            ),
         ),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::rest("server-not-free"),
     }
@@ -124,8 +132,11 @@ fn copy(view: &NodeView<'_>, lead: NodeId, outside: &Upstream) -> Decision<NodeA
             "wait-for-a-source",
             Reason::shut(
                 "primary-serves",
-                format!("{} has no copy of the other site yet", view.state.name_of(lead)),
-                "it has one: pgctl explain says what it does",
+                format!(
+                    "node \"{}\" has not copied the source cluster yet",
+                    view.state.name_of(lead)
+                ),
+                "Wait for the copy to finish. Run \"pgctl explain\" to see its state.",
             ),
         ),
     }
@@ -137,7 +148,7 @@ fn failed(view: &NodeView<'_>) -> Decision<NodeAction> {
         Some(trouble) => decision.because(Reason::shut(
             "last-attempt-came-off",
             trouble.clone(),
-            "it is tried again in a moment",
+            "The agent retries shortly.",
         )),
         None => decision,
     }
@@ -150,7 +161,7 @@ fn set_aside(outside: &Upstream, why: String) -> Decision<NodeAction> {
 
 fn bring_back(view: &NodeView<'_>, outside: &Upstream, conf: Conf) -> Decision<NodeAction> {
     if view.memory.copy_ordered {
-        return set_aside(outside, "an operator has ordered a new copy".to_owned());
+        return set_aside(outside, "reinitialization was requested".to_owned());
     }
     if let Err(at) = view.may_retry() {
         return failed(view).again(at, "try again");
@@ -164,7 +175,7 @@ fn bring_back(view: &NodeView<'_>, outside: &Upstream, conf: Conf) -> Decision<N
             .unwrap_or_else(|| "see the agent's log".to_owned());
         return set_aside(
             outside,
-            format!("it could not be rewound to the other site: {trouble}"),
+            format!("could not rewind the data directory to the source cluster: {trouble}"),
         );
     }
     if view.memory.diverged == Some(epoch) {
@@ -201,7 +212,7 @@ fn stream(
     }
     let waited = view.without_stream_for();
     let name = match leads {
-        true => format!("{}:{} of the other site", outside.host, outside.port),
+        true => format!("{}:{}", outside.host, outside.port),
         false => view.state.name_of(lead),
     };
     let answer = view
@@ -214,10 +225,13 @@ fn stream(
         let reason = Reason::shut(
             "standby-is-on-the-line",
             format!(
-                "its WAL ends at {}, and {name} has left that timeline at {at}",
+                "this standby's WAL ends at {}, but upstream \"{name}\" forked off that timeline at {at}",
                 standby.position
             ),
-            format!("it is rewound when that has been so for {} s", SETTLED.as_secs()),
+            format!(
+                "The standby is rewound if this persists for {} s.",
+                SETTLED.as_secs()
+            ),
         );
         let source = outside.clone();
         return match waited > SETTLED {
@@ -237,8 +251,11 @@ fn stream(
             "not-streaming",
             Reason::shut(
                 "standby-streams",
-                format!("not streaming from {name} for {} s", waited.as_secs()),
-                "it connects as soon as one of the other site's servers takes writes",
+                format!(
+                    "not streaming from upstream \"{name}\" for {} s",
+                    waited.as_secs()
+                ),
+                "The standby connects as soon as the source cluster has a writable primary.",
             ),
         ),
     }

@@ -13,10 +13,12 @@ pub(super) fn not_ready(view: &NodeView<'_>) -> Option<Reason> {
         Reason::shut(
             "logical-slots-are-kept",
             format!(
-                "it has no copy of the primary's logical slots {}: their readers would lose their place if it were promoted",
+                "this standby lacks logical replication slots of the primary ({}): promoting it would \
+                 lose their positions",
                 missing.names.join(", ")
             ),
-            "their readers come further: a copy needs WAL that was written since this standby exists",
+            "Wait for the consumers to advance. A slot can be copied only after it reaches WAL written \
+             since this standby was created.",
         )
     })
 }
@@ -30,10 +32,11 @@ pub(super) fn take_up(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let reason = Reason::shut(
         "logical-slots-are-kept",
         format!(
-            "it has no copy of the primary's logical slots {} yet",
+            "this standby has not yet copied logical replication slots of the primary: {}",
             missing.names.join(", ")
         ),
-        "nothing need be done: the server starts again with copies of them, when no commit waits for it",
+        "No action is needed. The standby restarts with copies of the slots when synchronous commits do \
+         not depend on it.",
     );
     let goes_first = |other: &NodeReport| {
         let lacks = other.pg.as_ref().is_some_and(|pg| pg.missing_slots.at_start);

@@ -58,8 +58,11 @@ pub(super) fn limits(found: &NotStreaming) -> Option<Mend> {
     let reason = || {
         Reason::shut(
             "settings-suffice-for-replay",
-            format!("the replay stands still: {}", found.too_low.join(", ")),
-            "nothing need be done: the server starts again with as much as the primary has",
+            format!(
+                "WAL replay is blocked by insufficient parameter settings: {}",
+                found.too_low.join(", ")
+            ),
+            "No action is needed. The standby restarts with the primary's values.",
         )
     };
     (!found.too_low.is_empty()).then(|| Mend::Restart(reason()))
@@ -70,25 +73,25 @@ fn replay_is_held(found: &NotStreaming) -> Option<Reason> {
     let event = found.replay_waits.as_deref()?;
     let (why, next) = match event {
         "RecoveryApplyDelay" => (
-            "it replays with a delay (recovery_min_apply_delay)",
-            "it has replayed what it has; to have it stream at once, set the delay to 0 in the node's \
-             postgres.parameters",
+            "WAL replay is delayed by \"recovery_min_apply_delay\"",
+            "Wait for replay to finish. To stream immediately, set the delay to 0 under \
+             \"postgres.parameters\" in node.toml.",
         ),
         "RecoveryPause" => (
-            "its replay is paused",
-            "SELECT pg_wal_replay_resume() on this node",
+            "WAL replay is paused",
+            "Run \"SELECT pg_wal_replay_resume()\" on this node.",
         ),
         "BufferPin" | "relation" | "transactionid" => (
-            "its replay waits for a query that runs on it",
-            "that query ends, or max_standby_streaming_delay is over",
+            "WAL replay is blocked by a query on this standby",
+            "Wait for the query to finish or for \"max_standby_streaming_delay\" to expire.",
         ),
         event if event.starts_with("RecoveryConflict") => (
-            "its replay waits for a query that runs on it",
-            "that query ends, or max_standby_streaming_delay is over",
+            "WAL replay is blocked by a query on this standby",
+            "Wait for the query to finish or for \"max_standby_streaming_delay\" to expire.",
         ),
         _ => return None,
     };
-    let found = format!("{why}, and it asks for more WAL only after that");
+    let found = format!("{why}; streaming starts only after local WAL is replayed");
     Some(Reason::shut("replay-goes-on", found, next))
 }
 
@@ -99,8 +102,9 @@ fn other_version(view: &NodeView<'_>, name: &str, theirs: Option<u32>) -> Option
     (theirs != ours && theirs > 0 && ours > 0).then(|| {
         Mend::Wait(Reason::shut(
             "versions-match",
-            format!("this server is of PostgreSQL {ours}, and {name} of {theirs}"),
-            "WAL is of one major version: give this node the programs and data of the primary's",
+            format!("this server runs PostgreSQL {ours}, but upstream \"{name}\" runs PostgreSQL {theirs}"),
+            "Streaming replication requires the same major version. Give this node binaries and data of \
+             the primary's version.",
         ))
     })
 }
@@ -109,16 +113,18 @@ fn refusal(answer: &Answer, name: &str) -> Option<Mend> {
     let mend = match answer {
         Answer::Unreachable { why } => Mend::Wait(Reason::shut(
             "primary-is-reached",
-            format!("the server of {name} is not reached from here: {why}"),
-            "check name resolution, network and packet filters between the two, and the primary's listen_addresses",
+            format!("could not connect to upstream \"{name}\": {why}"),
+            "Check name resolution, the network and firewalls between the nodes, and \
+             \"listen_addresses\" on the primary.",
         )),
         Answer::Refused { sqlstate, why } => Mend::Wait(refused(sqlstate, why, name)),
         Answer::Foreign { system_id } => Mend::Wait(Reason::shut(
             "primary-is-of-this-cluster",
             format!(
-                "at the address of {name} a server of another database answers, with system id {system_id}"
+                "the server at the address of upstream \"{name}\" belongs to a different database \
+                 cluster (system identifier {system_id})"
             ),
-            "correct postgres.advertise of that node, or what its name resolves to",
+            "Correct \"postgres.advertise\" on that node, or the address that its host name resolves to.",
         )),
         Answer::WalRemoved {
             file,
@@ -126,24 +132,25 @@ fn refusal(answer: &Answer, name: &str) -> Option<Mend> {
         } => Mend::Copy(Reason::shut(
             "wal-is-to-be-had",
             format!(
-                "{name} has removed the WAL that this server needs next ({file}), and nobody else has it"
+                "upstream \"{name}\" has removed required WAL segment \"{file}\", and no other source has it"
             ),
-            "nothing need be done: a new copy is made, and the old data directory is set aside",
+            "No action is needed. The standby is reinitialized, and the old data directory is set aside.",
         )),
         Answer::WalRemoved { file, elsewhere } => Mend::Wait(Reason::shut(
             "wal-is-to-be-had",
-            format!("{name} has removed the WAL that this server needs next ({file})"),
+            format!("upstream \"{name}\" has removed required WAL segment \"{file}\""),
             if elsewhere.is_some() {
-                "it comes from the archive"
+                "No action is needed. The segment is restored from the archive."
             } else {
-                "mend the archive (pgctl repo), or its restore_command; if that WAL is gone for good, stop the agent and \
-                 the server, move the data directory away and start the agent: a new copy is made"
+                "Fix the archive (see \"pgctl repo\") or \"restore_command\". If the WAL is permanently \
+                 lost, reinitialize the standby: stop the agent and PostgreSQL, move the data directory \
+                 away, and start the agent."
             },
         )),
         Answer::Unwilling { sqlstate, why } => Mend::Wait(Reason::shut(
             "standby-streams",
-            format!("{name} does not stream to it: {why} (SQLSTATE {sqlstate})"),
-            "read the log of both servers",
+            format!("could not start streaming from upstream \"{name}\": {why} (SQLSTATE {sqlstate})"),
+            "Check the logs of both servers.",
         )),
         // What its line says is looked at before.
         Answer::Left { .. } | Answer::Streams | Answer::Other => return None,
@@ -156,20 +163,21 @@ fn refused(sqlstate: &str, why: &str, name: &str) -> Reason {
         // too_many_connections, and configuration_limit_exceeded
         "53300" | "53400" => Reason::shut(
             "primary-has-room",
-            format!("{name} has no connection left for a standby: {why}"),
-            "end what uses its walsenders (pg_stat_replication), or raise max_wal_senders or max_connections there",
+            format!("upstream \"{name}\" has no free connection for a standby: {why}"),
+            "On that server, terminate unneeded WAL senders (see pg_stat_replication), or increase \
+             \"max_wal_senders\" or \"max_connections\".",
         ),
         // cannot_connect_now
         "57P03" => Reason::shut(
             "primary-is-reached",
-            format!("the server of {name} takes no connections now: {why}"),
-            "it is up",
+            format!("upstream \"{name}\" is not accepting connections: {why}"),
+            "Wait for that server to start.",
         ),
         _ => Reason::shut(
             "primary-admits-standby",
-            format!("{name} refuses the login of its standby: {why} (SQLSTATE {sqlstate})"),
-            "somebody has changed the agents' role for replication, or their block in the primary's pg_hba.conf: restart the \
-             primary's agent, which sets both right while its server runs on",
+            format!("upstream \"{name}\" rejected the replication connection: {why} (SQLSTATE {sqlstate})"),
+            "The replication role or pgctl's entries in the primary's pg_hba.conf may have been \
+             changed. Restart the primary's agent to repair both. PostgreSQL keeps running.",
         ),
     }
 }
@@ -181,33 +189,35 @@ fn own_side(view: &NodeView<'_>, found: &NotStreaming, name: &str) -> Mend {
         return Mend::Restart(Reason::shut(
             "server-runs-its-programs",
             format!(
-                "the server is {}, and its programs on disk are {}: it may be unable to load what it streams with",
+                "the server runs PostgreSQL {}, but the installed binaries are {}: the WAL receiver \
+                 library may fail to load",
                 version(outdated.runs),
                 version(outdated.installed)
             ),
-            "nothing need be done: the server starts again",
+            "No action is needed. The agent restarts PostgreSQL.",
         ));
     }
     let slot = view.conf.as_ref().and_then(|conf| conf.slot.clone());
     let slot = slot.unwrap_or_else(|| view.state.slot_name(view.me));
     let slot_is = match found.slot {
         Some(Slot::Missing) => Some("does not exist"),
-        Some(Slot::Lost) => Some("has lost its WAL"),
+        Some(Slot::Lost) => Some("has lost required WAL"),
         Some(Slot::Active) => Some("is in use by another connection"),
         Some(Slot::Free | Slot::Other) | None => None,
     };
     Mend::Wait(match slot_is {
         Some(is) => Reason::shut(
             "slot-is-ready",
-            format!("the slot {slot} on {name} {is}"),
-            "its agent makes it anew within seconds, if it is a member's: another one is made there with \
-             pg_create_physical_replication_slot; one in use is free when that connection ends (pg_replication_slots has its \
-             process)",
+            format!("replication slot \"{slot}\" on upstream \"{name}\" {is}"),
+            "The upstream's agent recreates a member's slot within seconds. Create any other slot with \
+             pg_create_physical_replication_slot(). If the slot is in use, find the process in \
+             pg_replication_slots.",
         ),
         None => Reason::shut(
             "standby-streams",
-            format!("{name} would stream, and this server does not ask it to"),
-            "it does so by itself when it has replayed what it has; if not, its own log says why",
+            format!("upstream \"{name}\" is ready to stream, but this standby has not requested WAL"),
+            "Streaming starts automatically after local WAL is replayed. If it does not, check the \
+             standby's server log.",
         ),
     })
 }

@@ -23,14 +23,17 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
     let epoch = view.state.epoch;
     let pledged = view.pledge > epoch;
     if view.memory.copy_ordered && !pledged && matches!(view.pg.server, Server::Standby(_) | Server::Down) {
-        return copy_anew(view, holder, "a new copy was requested");
+        return copy_anew(view, holder, "reinitialization was requested");
     }
     match &view.pg.server {
         Server::Primary(_) => Decision::act(
             "writable-without-the-epoch",
             NodeAction::Fence {
                 epoch: crate::ids::Epoch(epoch.0.saturating_sub(1)),
-                why: format!("{} holds epoch {epoch}", view.state.name_of(holder)),
+                why: format!(
+                    "node \"{}\" is the lease holder of epoch {epoch}",
+                    view.state.name_of(holder)
+                ),
             },
         ),
         Server::NoData => copying::decide(view, holder),
@@ -46,12 +49,19 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             "hung-without-the-epoch",
             NodeAction::Fence {
                 epoch: crate::ids::Epoch(epoch.0.saturating_sub(1)),
-                why: format!("it hangs, and {} holds epoch {epoch}", view.state.name_of(holder)),
+                why: format!(
+                    "PostgreSQL is not responding, and node \"{}\" is the lease holder of epoch {epoch}",
+                    view.state.name_of(holder)
+                ),
             },
         ),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
-            Reason::shut("server-answers", why.clone(), "it answers"),
+            Reason::shut(
+                "server-answers",
+                why.clone(),
+                "Wait for PostgreSQL to respond. If this persists, check the server log.",
+            ),
         ),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::rest("server-not-free"),
     }
@@ -81,7 +91,7 @@ fn wait_for_the_next_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
         Reason::shut(
             "next-epoch-granted",
             format!("this node has pledged to epoch {}", view.pledge),
-            "the coordinator grants that epoch: see the other reasons",
+            "Wait for the coordinator to grant that epoch. The other checks show what blocks it.",
         ),
     )
 }
@@ -94,7 +104,7 @@ fn bring_back(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<No
             Some(trouble) => decision.because(Reason::shut(
                 "last-attempt-came-off",
                 trouble.clone(),
-                "it is tried again in a moment",
+                "The agent retries shortly.",
             )),
             None => decision,
         };
@@ -106,11 +116,17 @@ fn bring_back(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<No
             .unwrap_or_else(|| "see the agent's log".to_owned())
     };
     if view.memory.broken {
-        let why = format!("a rewind has left it half changed: {}", trouble());
+        let why = format!(
+            "an incomplete pg_rewind left the data directory inconsistent: {}",
+            trouble()
+        );
         return copy_anew(view, holder, &why);
     }
     if view.memory.rewind_failed == Some(epoch) {
-        let why = format!("it left the primary's line, and cannot be rewound: {}", trouble());
+        let why = format!(
+            "the data directory diverged from the primary's timeline history and could not be rewound: {}",
+            trouble()
+        );
         return copy_anew(view, holder, &why);
     }
     if view.memory.rewound {
@@ -120,14 +136,13 @@ fn bring_back(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<No
             Completion::Never => copy_anew(
                 view,
                 holder,
-                "it was rewound to a primary that was lost with WAL that it needs",
+                "the data directory was rewound to a primary that was then lost with required WAL",
             ),
             Completion::NotKnown => wait_for_history(view, holder),
         };
     }
     if view.pg.strayed.is_some() && !pledged && !can_be_rewound(view) {
-        let why =
-            "somebody made it writable without a grant, on a timeline whose number is the cluster's as well";
+        let why = "the server was made writable outside pgctl, on a timeline ID that the cluster also uses";
         return copy_anew(view, holder, why);
     }
     // A node that has pledged stands by the position that it told: its data stays as it is.
@@ -272,10 +287,10 @@ fn wait_for_history(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction>
         Reason::shut(
             "history-known",
             format!(
-                "{} has not told its timeline history yet",
+                "node \"{}\" has not reported its timeline history yet",
                 view.state.name_of(holder)
             ),
-            "it is promoted and reports",
+            "Wait for that node to be promoted and report.",
         ),
     )
 }
@@ -298,10 +313,14 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
         let reason = Reason::shut(
             "standby-is-on-the-line",
             format!(
-                "its WAL ends at {}, beyond where {name} left that timeline",
+                "this standby's WAL ends at {}, past the point where node \"{name}\" forked off that \
+                 timeline",
                 standby.position
             ),
-            format!("it is rewound when that has been so for {} s", PATIENCE.as_secs()),
+            format!(
+                "The standby is rewound if this persists for {} s.",
+                PATIENCE.as_secs()
+            ),
         );
         if waited > PATIENCE {
             let epoch = view.state.epoch;
@@ -312,8 +331,11 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
     }
     let since = Reason::shut(
         "standby-streams",
-        format!("not streaming from {name} for {} s", waited.as_secs()),
-        "it connects; what keeps it from that is being found out",
+        format!(
+            "not streaming from upstream \"{name}\" for {} s",
+            waited.as_secs()
+        ),
+        "Wait for the standby to connect. The agent is diagnosing the cause.",
     );
     help(view, holder, waited, "not-streaming").unwrap_or_else(|| Decision::wait("not-streaming", since))
 }
@@ -349,12 +371,12 @@ fn come_up(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeA
         "server-has-replayed",
         match at {
             Some(at) if at.lsn < needs => {
-                format!("it is at {at}, and its data are consistent from {needs} on")
+                format!("recovery is at {at} and reaches a consistent state at {needs}")
             }
-            Some(at) => format!("it replays what lies on its disk, and is at {at}"),
-            None => "it replays what lies on its disk".to_owned(),
+            Some(at) => format!("the server is replaying local WAL, currently at {at}"),
+            None => "the server is replaying local WAL".to_owned(),
         },
-        "it has replayed that; until then it serves nobody and counts for no commit",
+        "Wait for replay to finish. Until then, the server accepts no connections and confirms no commits.",
     );
     let held = found.replays.is_none() || unmoved > REPLAYS;
     let help = held.then(|| help(view, holder, unmoved, RULE)).flatten();
@@ -370,8 +392,11 @@ fn holder_has_no_address(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAc
         "holder-has-no-address",
         Reason::shut(
             "holder-address-known",
-            format!("no PostgreSQL address of {} is known", view.state.name_of(holder)),
-            "its agent announces postgres.advertise",
+            format!(
+                "the PostgreSQL address of node \"{}\" is unknown",
+                view.state.name_of(holder)
+            ),
+            "Wait for the agent on that node to announce its \"postgres.advertise\" address.",
         ),
     )
 }
@@ -398,10 +423,10 @@ fn rewind(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
             Reason::shut(
                 "primary-checkpointed",
                 format!(
-                    "{} has not made a checkpoint on its new timeline yet",
+                    "primary \"{}\" has not completed a checkpoint on its new timeline yet",
                     view.state.name_of(holder)
                 ),
-                "it does so by itself, right after its promotion",
+                "No action is needed. The checkpoint runs automatically after promotion.",
             ),
         );
     }
@@ -445,10 +470,10 @@ pub(super) fn wait_for_source(view: &NodeView<'_>, holder: NodeId) -> Decision<N
         Reason::shut(
             "primary-serves",
             format!(
-                "{} does not serve yet, so there is nothing to copy from",
+                "cannot copy the data directory: node \"{}\" is not running as primary yet",
                 view.state.name_of(holder)
             ),
-            "a primary serves: see pgctl explain",
+            "Wait for a primary. Run \"pgctl explain\" to see what blocks it.",
         ),
     )
 }

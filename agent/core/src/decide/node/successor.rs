@@ -5,6 +5,7 @@ use crate::cluster::{Pledged, Quorum, SyncMode};
 use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::shared::Shared;
+use crate::units::Size;
 use crate::view::{NodeReport, Server};
 
 /// The node that would take over, as far as can be told from here: the coordinator decides.
@@ -39,20 +40,16 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
         .filter(|(report, _)| willing(report.node) && fit(report))
         .max_by_key(|(report, position)| (*position, std::cmp::Reverse(report.node)));
     let Some((report, position)) = best else {
-        return Err(
-            "every other node is kept out of failovers, short of disk, or in trouble itself".to_owned(),
-        );
+        return Err("every other node is excluded from failover, low on disk space or unhealthy".to_owned());
     };
     if view.state.settings.sync_mode == SyncMode::Async {
         let end = view.pg.position().unwrap_or(*position);
         let behind = view.state.lacks(*position, end);
         if behind.is_none_or(|behind| behind > view.state.settings.max_lag_bytes) {
-            let behind = behind.map_or_else(
-                || "nobody knows how much".to_owned(),
-                |bytes| format!("{bytes} bytes"),
-            );
+            let behind =
+                behind.map_or_else(|| "an unknown amount".to_owned(), |bytes| Size(bytes).to_string());
             return Err(format!(
-                "{} is the furthest, and {behind} behind",
+                "the most advanced standby, \"{}\", is {behind} behind",
                 view.state.name_of(report.node)
             ));
         }

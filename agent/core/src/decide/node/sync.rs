@@ -77,11 +77,11 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         Reason::shut(
             "synchronous-set-settled",
             format!(
-                "{} of {} connected standbys have confirmed {mark}",
+                "{} of {} connected standbys have confirmed WAL position {mark}",
                 confirmed.len(),
                 connected.len()
             ),
-            "they receive it, or are taken out of the set",
+            "Wait for the standbys to confirm that position or be removed from the synchronous set.",
         ),
     );
     with_wake(decision, wake_at)
@@ -89,7 +89,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
 
 fn with_wake(decision: Decision<NodeAction>, at: Option<MonoTime>) -> Decision<NodeAction> {
     match at {
-        Some(at) => decision.again(at, "a standby has been gone for long enough"),
+        Some(at) => decision.again(at, "the timeout for a disconnected standby expires"),
         None => decision,
     }
 }

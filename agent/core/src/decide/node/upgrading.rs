@@ -9,7 +9,7 @@ use crate::reason::Reason;
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let phase = view.state.stands_still()?;
     let wait = |found: &str| {
-        let next = "pgctl upgrade status";
+        let next = "Check \"pgctl upgrade status\".";
         Decision::wait(
             "upgrade-under-way",
             Reason::shut("no-upgrade-in-the-way", found, next),
@@ -25,6 +25,6 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     }
     Some(match restoring::is_up(&view.pg.server) {
         true => Decision::act("down-for-the-upgrade", NodeAction::Stop),
-        false => wait("another version's server takes the place of this one"),
+        false => wait("a server of another PostgreSQL version replaces this server"),
     })
 }
