@@ -10,7 +10,7 @@ use std::path::PathBuf;
 /// Which repository, and whose backups.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Which {
-    /// A file with [[archive.repositories]]: a node's configuration, or a copy of those entries
+    /// Node configuration file, or any file with [[archive.repositories]] entries
     #[arg(
         long,
         value_name = "FILE",
@@ -18,13 +18,13 @@ pub struct Which {
         default_value = "/etc/pgctl/node.toml"
     )]
     pub config: PathBuf,
-    /// The repository's name, if the file has several
+    /// Repository name, if several are configured
     #[arg(long, value_name = "NAME")]
     pub repository: Option<String>,
-    /// The cluster's name, if the file does not have it
+    /// Cluster name [default: from the configuration file]
     #[arg(long, value_name = "NAME")]
     pub cluster: Option<String>,
-    /// Which of several databases of that name: see the error that lists them
+    /// Incarnation to use if several clusters have had the same name; `pgctl repo inspect` lists them
     #[arg(long, value_name = "ID")]
     pub incarnation: Option<String>,
 }
@@ -66,7 +66,7 @@ impl Opened {
             .await
             .map_err(refused)?;
         for error in damaged {
-            eprintln!("pgctl: left out: {}", plain(&error.to_string()));
+            eprintln!("pgctl: skipping unreadable backup: {}", plain(&error.to_string()));
         }
         Ok(found)
     }
@@ -77,13 +77,15 @@ impl Which {
         let shown = self.config.display();
         let text = std::fs::read_to_string(&self.config).map_err(|error| {
             let hint = match error.kind() {
-                std::io::ErrorKind::PermissionDenied => "run pgctl with sudo, or name a file with --config",
-                _ => "name a file with --config",
+                std::io::ErrorKind::PermissionDenied => {
+                    "run pgctl with sudo, or specify a file with --config"
+                }
+                _ => "specify a file with --config",
             };
-            Failure::usage(format!("{shown} cannot be read ({error}): {hint}"))
+            Failure::usage(format!("could not read file \"{shown}\": {error}; {hint}"))
         })?;
         toml::from_str(&text)
-            .map_err(|error| Failure::usage(format!("{shown} cannot be read: {}", error.message())))
+            .map_err(|error| Failure::usage(format!("could not parse file \"{shown}\": {}", error.message())))
     }
 
     /// The file's `[postgres]` section, or the defaults if there is none.
@@ -103,7 +105,7 @@ impl Which {
         let first = chosen.into_iter().next();
         let first = first.ok_or_else(|| {
             Failure::usage(format!(
-                "{} has no [[archive.repositories]]",
+                "file \"{}\" has no [[archive.repositories]]",
                 self.config.display()
             ))
         })?;
@@ -126,7 +128,8 @@ impl Which {
             let listed = names.join(", ");
             repositories.retain(|it| it.name == *name);
             if repositories.is_empty() {
-                let message = format!("{shown} has no repository {name}; it has: {listed}");
+                let message =
+                    format!("repository \"{name}\" is not configured in \"{shown}\"; available: {listed}");
                 return Err(Failure::usage(message));
             }
         }
@@ -157,7 +160,10 @@ impl Which {
             opened.push(self.open_one(config, cluster.clone()).await?);
         }
         if opened.is_empty() {
-            let message = format!("{} has no [[archive.repositories]]", self.config.display());
+            let message = format!(
+                "file \"{}\" has no [[archive.repositories]]",
+                self.config.display()
+            );
             return Err(Failure::usage(message));
         }
         Ok(opened)
@@ -167,7 +173,7 @@ impl Which {
         let repository = Repository::open(&config).await.map_err(refused)?;
         let cluster = cluster.ok_or_else(|| {
             Failure::usage(format!(
-                "{} does not name the cluster: name it with --cluster",
+                "file \"{}\" has no cluster name: specify one with --cluster",
                 self.config.display()
             ))
         })?;
@@ -179,7 +185,8 @@ impl Which {
             (None, several) => {
                 let ids: Vec<&str> = several.iter().map(Line::incarnation).collect();
                 return Err(Failure::usage(format!(
-                    "{cluster} has several databases in this repository: choose one with --incarnation: {}",
+                    "cluster \"{cluster}\" has several incarnations in this repository; choose one with \
+                     --incarnation: {}",
                     ids.join(", ")
                 )));
             }
@@ -187,7 +194,10 @@ impl Which {
         let line = line.ok_or_else(|| {
             Failure::refused(
                 "nothing-archived",
-                format!("repository {} has nothing of cluster {cluster}", config.name),
+                format!(
+                    "repository \"{}\" has no data for cluster \"{cluster}\"",
+                    config.name
+                ),
             )
         })?;
         Ok(Opened {

@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::repositories::Which;
 use clap::Subcommand;
 
-/// Takes logical dumps of databases into the repositories, and restores them
+/// Create and restore logical dumps
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -25,20 +25,20 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Has a node dump databases into every repository
+    /// Dump databases on a node and store the dumps in every repository
     #[command(after_help = "\
 Examples:
   pgctl dump create
   pgctl dump create --database shop --database crm -o json
   pgctl dump create --database shop --jobs 4 --keep-until '2027-01-01 00:00+00'")]
     Create(create::Args),
-    /// Lists the dumps in a repository, read without any agent
+    /// List the dumps in a repository (no agent required)
     #[command(after_help = "Examples:\n  pgctl dump list\n  pgctl dump list --repository far -o json")]
     List {
         #[command(flatten)]
         which: Which,
     },
-    /// Writes a dump into a file, or has pg_restore load it into a database; needs no agent
+    /// Write a dump to a file, or load it into a database with pg_restore (no agent required)
     #[command(after_help = "\
 Examples:
   pgctl dump restore 20261121T074242Z-3f2a-shop-0 --file shop.dump -o json

@@ -12,15 +12,15 @@ use crate::repositories::Which;
 use clap::Subcommand;
 use std::path::PathBuf;
 
-/// Shows what lies in a repository, and mends what belongs to it as a whole
+/// Inspect and repair backup repositories
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl repo inspect
-  pgctl repo inspect --config repository.toml -o json    # of one that was found: no cluster needs to be named
-  pgctl repo adopt --repository near                     # its repository.json was lost
-  pgctl repo adopt --repository near --lost              # all that it held was lost
-  pgctl repo copy --from far --to near                   # and comes back from another one
+  pgctl repo inspect --config repository.toml -o json    # no cluster name is required
+  pgctl repo adopt --repository near                     # recreate a lost repository.json
+  pgctl repo adopt --repository near --lost              # reinitialize a repository whose contents are lost
+  pgctl repo copy --from far --to near                   # refill it from another repository
   pgctl repo rekey --old-key-file old.key                # the configuration has the new key")]
 pub struct Args {
     #[command(subcommand)]
@@ -29,56 +29,58 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Lists clusters, sizes, keys, and what does not belong there
+    /// List a repository's clusters, sizes, encryption keys and unexpected objects
     #[command(after_help = "Examples:\n  pgctl repo inspect\n  pgctl repo inspect --repository far -o json")]
     Inspect {
         #[command(flatten)]
         which: Which,
     },
-    /// Writes a lost repository.json again, if what lies there is a repository
+    /// Recreate the lost repository.json of an existing repository
     ///
-    /// With the id that the agents know (their error names it), they go on using it. If all that it held is lost, --lost begins
-    /// it anew under the same name: the agents go on with it, and `pgctl repo copy` fills it.
+    /// Specify the ID from the agents' error message so that they continue to use the repository. If all contents are
+    /// lost, --lost reinitializes the repository under the same name. The agents then resume using it, and `pgctl repo
+    /// copy` can refill it.
     #[command(after_help = "\
 Examples:
-  pgctl repo adopt --repository near --id 0123456789abcdef    # its repository.json was lost
+  pgctl repo adopt --repository near --id 0123456789abcdef    # recreate a lost repository.json
   pgctl repo adopt --repository near --lost                   # the bucket was emptied, or its disk is gone")]
     Adopt(adopt::Args),
-    /// Copies what a repository lacks from another one: backups, WAL, histories, pins, dumps, findings of drills
+    /// Copy missing backups, WAL, timeline histories, pins, dumps and drill reports between repositories
     ///
-    /// Everything is verified on its way, and encrypted with the target's own keys. The newest backup comes first. Broken off and
-    /// repeated it goes on where it was. Needs no agent. Exit code 1 if something was left out.
+    /// Each object is verified and encrypted with the destination's keys. The newest backup is copied first. An
+    /// interrupted copy resumes when run again. Requires no agent. Exits with 1 if any object was skipped.
     #[command(after_help = "\
 Examples:
   pgctl repo copy --from far --to near
   pgctl repo copy --from far --to near --config repository.toml --cluster prod -o json")]
     Copy(copy::Args),
-    /// Lets another cluster archive into what a cluster has archived that is gone for good
+    /// Transfer the archive of a permanently retired cluster to another cluster
     ///
-    /// A copy that was restored beside its source and founded under the same name is refused by the repository. If no
-    /// server of the source will ever run again, this gives what it has archived to the copy.
+    /// A repository rejects a restored copy that was bootstrapped under the name of its source cluster. Use this
+    /// command to transfer the archive to the copy, only if no server of the source cluster will ever run again.
     #[command(
         after_help = "Examples:\n  pgctl repo take-over --cluster prod --by 59836c06-a2c1-4c48-b165-deb5d4924b26"
     )]
     TakeOver {
-        /// The id of the cluster that shall archive from now on: its agents' log names it, and `pgctl status -o json`
+        /// ID of the new owning cluster, as shown in its agents' logs and by `pgctl status -o json`
         #[arg(long, value_name = "CLUSTER_ID")]
         by: String,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(long, short = 'y')]
         yes: bool,
         #[command(flatten)]
         which: Which,
     },
-    /// Has the key of the configuration open what an older key opened; no data is written again
+    /// Rotate the repository encryption key without rewriting data
     ///
-    /// Put the new key into a copy of the configuration and run this with it; give the new key to all nodes and restart their
-    /// agents; run this once more, for what was written meanwhile. It may be broken off and repeated.
+    /// Run this command with a copy of the configuration that contains the new key. Install the new key on all nodes
+    /// and restart their agents. Then run the command again to cover objects written in the meantime. It is safe to
+    /// interrupt and repeat.
     #[command(
         after_help = "Examples:\n  pgctl repo rekey --config new.toml --old-key-file /etc/pgctl/old.key"
     )]
     Rekey {
-        /// A file with the key until now, 64 hexadecimal digits
+        /// File containing the previous key (64 hexadecimal digits)
         #[arg(long, value_name = "FILE")]
         old_key_file: PathBuf,
         #[command(flatten)]

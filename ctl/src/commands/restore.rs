@@ -24,16 +24,16 @@ use serde::Serialize;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Restores a backup into an empty directory, or the whole cluster in place, to a point in time
+/// Restore a backup into a directory or in place, with point-in-time recovery (PITR)
 ///
-/// With --into it reads the repository itself: no agent is needed, and none is asked. Run it with sudo, which leaves the
-/// files to the server's account, or as the user that will run the server.
-/// Nothing is overwritten, unless --delta says so, and the restored server archives nothing and follows nobody. At the
-/// target it becomes writable, on a timeline of its own, unless --action says otherwise.
+/// --into reads the repository directly and contacts no agent. Run it as the user that will run the server, or with
+/// sudo, which makes that user the owner of the files. Nothing is overwritten without --delta. The restored server
+/// neither archives WAL nor streams from a primary. At the target it is promoted to a new timeline, unless --action
+/// specifies otherwise.
 ///
-/// With --in-place the cluster is stopped, and one node restored beside its old data and recovered to the target, where it
-/// can be read. Then --step goes to another target, --commit makes it the primary, and --abort brings everything back as it
-/// was. Each goes on by itself though agents die; --status says how far it is.
+/// --in-place stops the cluster, sets one node's data directory aside, and recovers that node to the target for
+/// read-only inspection. Then use --step to try another target, --commit to promote the node, or --abort to return to
+/// the original data. These operations survive agent failures. --status shows their progress.
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     group = ArgGroup::new("target").args(["to_time", "to_lsn", "to_xid", "to_name", "to_immediate"]),
@@ -44,111 +44,113 @@ use std::path::{Path, PathBuf};
 Examples:
   pgctl restore --preview --to-time '2026-11-21 14:02:59+01'
   pgctl restore --into /srv/rescue --to-time '2026-11-21 14:02:59+01' --port 5499
-  pgctl restore --into /srv/pg                        # all that was archived
-  pgctl restore --into /srv/pg --delta                # over what is left of the same database
+  pgctl restore --into /srv/pg                        # recover to the end of the archive
+  pgctl restore --into /srv/pg --delta                # reuse an old data directory of the same cluster
   pgctl restore --into /srv/pg --config repository.toml --cluster demo
   pgctl restore --into /srv/pg --tablespace-map /mnt/fast=/srv/fast --tablespace-map 16385=/srv/slow
-  pgctl restore --scratch /srv --table shop.public.orders --to-time '2026-11-21 14:02:59+01' --dbname 'host=10.0.0.1 dbname=shop'
+  pgctl restore --scratch /srv --table shop.public.orders --to-time '2026-11-21 14:02:59+01' \\
+    --dbname 'host=10.0.0.1 dbname=shop'
   pgctl restore --in-place --preview --to-time '2026-11-21 14:02:59+01'
   pgctl restore --in-place --to-time '2026-11-21 14:02:59+01'
   pgctl restore --step --to-time '2026-11-21 14:03:10+01'
   pgctl restore --commit"
 )]
 pub struct Args {
-    /// The directory; made if it is not there, and must be empty
+    /// Destination directory; created if missing, and must be empty unless --delta is used
     #[arg(long, value_name = "DIR", required_unless_present_any = ["preview", "way"])]
     into: Option<PathBuf>,
-    /// Take tables, or a database, out of a copy that is restored below this directory and thrown away; give --table or
-    /// --database, and --dbname or --dump
+    /// Extract tables or a database from a temporary restore under this directory. Requires --table or --database, and
+    /// --dbname or --dump
     #[arg(long, value_name = "DIR", requires_all = ["what", "out"], conflicts_with = "preview")]
     scratch: Option<PathBuf>,
-    /// A table, as DATABASE.SCHEMA.TABLE (or SCHEMA.TABLE with --database), in pg_dump's patterns; may be given several times
+    /// Table to extract, as DATABASE.SCHEMA.TABLE, or SCHEMA.TABLE with --database; accepts pg_dump patterns
+    /// (repeatable)
     #[arg(long, value_name = "TABLE", requires = "scratch")]
     table: Vec<String>,
-    /// The database to take out; with --table the one that the tables are in
+    /// Database to extract, or the database that contains the --table tables
     #[arg(long, value_name = "NAME", requires = "scratch")]
     database: Option<String>,
-    /// The database to load it into, as a connection string; runs pg_restore
+    /// Connection string of the database to load with pg_restore
     #[arg(long, value_name = "CONNECTION", requires = "scratch")]
     dbname: Option<String>,
-    /// The file to write, for pg_restore; it must not exist
+    /// Output file for pg_restore, which must not exist
     #[arg(long, value_name = "FILE", requires = "scratch")]
     dump: Option<PathBuf>,
-    /// Drop what is there before it is made anew
+    /// Drop existing objects before recreating them
     #[arg(long, requires = "dbname")]
     clean: bool,
-    /// Where the server's programs are, instead of your PATH
+    /// Directory containing the PostgreSQL binaries
     #[arg(long, value_name = "DIR", requires = "scratch")]
     bin_dir: Option<PathBuf>,
-    /// Start without the libraries that the server preloads and without logical replication, so that nothing in it works by itself
+    /// Disable preloaded libraries and logical replication, so that their background workers do not run
     #[arg(long)]
     without_libraries: bool,
-    /// Stop the cluster, and restore it on one node
+    /// Stop the cluster and restore it on one node
     #[arg(long, requires = "target")]
     in_place: bool,
-    /// Of a restore in place: go to another target
+    /// Move an in-place restore to another recovery target
     #[arg(long, requires = "target", conflicts_with = "preview")]
     step: bool,
-    /// Of a restore in place: the restored node becomes the primary; what was written after the target is given up
+    /// Finish an in-place restore: promote the restored node and discard all changes after the target
     #[arg(long, conflicts_with_all = ["target", "preview"])]
     commit: bool,
-    /// Of a restore in place: put everything back as it was
+    /// Abort an in-place restore and return to the original data
     #[arg(long, conflicts_with_all = ["target", "preview"])]
     abort: bool,
-    /// Of a restore in place: how far it is
+    /// Show the progress of an in-place restore
     #[arg(long, conflicts_with_all = ["target", "preview"])]
     status: bool,
-    /// The node that restores the cluster, instead of the primary's
+    /// Node that performs the in-place restore [default: the primary]
     #[arg(long, value_name = "NODE", requires = "in_place")]
     node: Option<String>,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
-    /// Put a tablespace that was at OLD, or has this OID, at NEW, which must be empty or not there; a = in a path is written \=.
-    /// May be given several times; without it each goes where it was
+    /// Relocate the tablespace with path or OID OLD to NEW, which must be empty or absent (repeatable). Write = in a
+    /// path as \=. Unmapped tablespaces keep their original location
     #[arg(long, value_name = "OLD=NEW", conflicts_with_all = ["scratch", "in_place", "step", "commit", "abort", "status"])]
     tablespace_map: Vec<Remap>,
-    /// The directory holds an older state of the same database: what is right in it is kept, byte by byte, and all else
-    /// replaced or removed
+    /// Restore over an older data directory of the same cluster: keep matching bytes, and replace or remove everything
+    /// else
     #[arg(long, requires = "into")]
     delta: bool,
-    /// Say what would be done, and do nothing
+    /// Show the restore plan without changing anything
     #[arg(long)]
     preview: bool,
-    /// The moment, with a zone, such as '2026-11-21 14:02:59+01'
+    /// Recovery target time, with a time zone, such as '2026-11-21 14:02:59+01'
     #[arg(long, value_name = "TIME")]
     to_time: Option<String>,
-    /// The position in the WAL, such as 16/B374D848
+    /// Recovery target LSN, such as 16/B374D848
     #[arg(long, value_name = "LSN")]
     to_lsn: Option<Lsn>,
-    /// The transaction
+    /// Recovery target transaction ID
     #[arg(long, value_name = "XID")]
     to_xid: Option<u64>,
-    /// The restore point made by pg_create_restore_point
+    /// Recovery target name, created with pg_create_restore_point
     #[arg(long, value_name = "NAME")]
     to_name: Option<String>,
-    /// The end of the backup
+    /// Stop recovery at the end of the backup
     #[arg(long)]
     to_immediate: bool,
     /// Stop just before the target instead of just after it
     #[arg(long, requires = "target")]
     exclusive: bool,
-    /// What the server does at the target
+    /// Action at the recovery target
     #[arg(long, value_enum, default_value = "promote", value_name = "ACTION")]
     action: Action,
-    /// Begin with this backup, instead of the newest before the target
+    /// Backup to restore [default: the newest before the target]
     #[arg(long, value_name = "BACKUP")]
     backup: Option<String>,
-    /// Recover along this timeline, instead of the newest
+    /// Recovery target timeline [default: the latest]
     #[arg(long, value_name = "NUMBER")]
     timeline: Option<u32>,
-    /// The account that owns the files and runs the server when root restores [default: postgres.os_user, or postgres]
+    /// User that owns the files and runs the server when root restores [default: postgres.os_user, or postgres]
     #[arg(long, value_name = "USER", conflicts_with_all = ["in_place", "step", "commit", "abort", "status"])]
     os_user: Option<String>,
-    /// The restored server's port
+    /// Port of the restored server
     #[arg(long, value_name = "PORT", default_value = "5432", value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
-    /// Where the restored server puts its Unix socket
+    /// Unix socket directory of the restored server
     #[arg(long, value_name = "DIR", default_value = "/tmp")]
     socket_dir: PathBuf,
     #[command(flatten)]
@@ -157,12 +159,12 @@ pub struct Args {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Action {
-    /// Stop replaying; the server can be read, and goes on with pg_wal_replay_resume(). Locks of transactions that were under
-    /// way then are held: a table that is about to be dropped cannot be read
+    /// Pause replay and allow reads until pg_wal_replay_resume() is called. Open transactions keep their locks, so a
+    /// table that is about to be dropped cannot be read
     Pause,
-    /// Become writable
+    /// End recovery and accept writes
     Promote,
-    /// Shut down
+    /// Shut down the server
     Shutdown,
 }
 
@@ -220,7 +222,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         shell_word(Path::new(postgres.superuser()))
     );
     if format == Format::Table {
-        eprintln!("after the start, connect with: {connect}");
+        eprintln!("after starting the server, connect with: {connect}");
     }
     match format {
         Format::Json => output::json(&Done {
@@ -282,7 +284,7 @@ async fn planned(args: &Args, opened: &Opened) -> Result<Planned, Failure> {
     };
     let (repository, line) = (&opened.repository, &opened.line);
     let plan = plan_by_wal(repository, line, &entries, &there, &wish, |segment| {
-        tell_where(&format!("looking for the target in {segment}"));
+        tell_where(&format!("searching for the recovery target in {segment}"));
     });
     let plan = match plan.await {
         Ok(plan) => match nothing_later(repository, line, &there, &plan).await {
@@ -295,22 +297,22 @@ async fn planned(args: &Args, opened: &Opened) -> Result<Planned, Failure> {
     let plan = plan.map_err(|unplannable| {
         no_plan(
             unplannable.to_string(),
-            "see `pgctl backup list` and `pgctl wal holes`",
+            "Check `pgctl backup list` and `pgctl wal holes`.",
         )
     })?;
     let is_sought = args.backup.is_none() && matches!(target, Target::Xid(_) | Target::Name(_));
     if is_sought && plan.target_at.is_none() {
         return Err(no_plan(
-            "there is no such restore point or transaction in the WAL that is archived since the oldest backup".to_owned(),
-            "if it is new, archive its segment (SELECT pg_switch_wal()) and try again; or name the backup to begin with \
-             (--backup), and the server looks for it",
+            "no such restore point or transaction in the WAL archived since the oldest backup".to_owned(),
+            "If the target is recent, archive its segment with SELECT pg_switch_wal() and retry. \
+             Otherwise, specify --backup to let the server search for the target.",
         ));
     }
     let chain = chain(&entries, &plan.backup);
-    let chain = chain.ok_or_else(|| Failure::local("the plan names a backup that is not there"))?;
+    let chain = chain.ok_or_else(|| Failure::local("a backup required by the restore plan is missing"))?;
     let sizes = sizes(&chain);
     let entry = chain.last().map(|entry| (*entry).clone());
-    let entry = entry.ok_or_else(|| Failure::local("the plan names no backup"))?;
+    let entry = entry.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
     // A drill's report that cannot be read is no reason not to restore.
     let pace = pace(&opened.repository, &opened.line).await.ok().flatten();
     let all = sizes.1.iter().fold(sizes.0, |sum, space| sum + space.bytes);
@@ -357,7 +359,7 @@ async fn restore(
     let is_empty = fs::read_dir(&into).is_ok_and(|mut entries| entries.next().is_none());
     let ready = |into: &Path| {
         recovery_config::configure(into, args, plan, opened, there, account)
-            .map_err(|error| format!("its recovery could not be prepared: {error}"))
+            .map_err(|error| format!("could not configure recovery: {error}"))
     };
     let unpacked = if args.delta && !is_empty {
         restore_over(&opened.repository, entry, &into, progress, ready).await
@@ -375,8 +377,8 @@ async fn restore(
 fn exact_time(text: &str) -> Result<i64, Failure> {
     parse_time_exactly(text).ok_or_else(|| {
         Failure::usage(format!(
-            "--to-time {text:?}: give a date, a time and a zone, such as '2026-11-21 14:02:59.5+01' or \
-             '2026-11-21 14:02 Europe/Paris'"
+            "invalid value {text:?} for --to-time: specify a date, time and time zone, such as \
+             '2026-11-21 14:02:59.5+01' or '2026-11-21 14:02 Europe/Paris'"
         ))
     })
 }
@@ -437,7 +439,7 @@ fn describe(planned: &Planned) -> Vec<String> {
     }
     lines.extend(plan.holes.iter().map(|hole| {
         format!(
-            "MISSING   {} to {} ({} segments): what comes after is out of reach",
+            "MISSING   {} to {} ({} segments): recovery cannot cross this gap",
             hole.first, hole.last, hole.segments
         )
     }));
@@ -446,7 +448,12 @@ fn describe(planned: &Planned) -> Vec<String> {
 
 /// The directory, made and empty, by its full path: the server's settings name it.
 fn prepare(into: &Path) -> Result<PathBuf, Failure> {
-    let failed = |error: std::io::Error| Failure::local(format!("{}: {error}", into.display()));
+    let failed = |error: std::io::Error| {
+        Failure::local(format!(
+            "could not create directory \"{}\": {error}",
+            into.display()
+        ))
+    };
     fs::create_dir_all(into).map_err(failed)?;
     into.canonicalize().map_err(failed)
 }

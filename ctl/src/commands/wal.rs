@@ -10,12 +10,12 @@ use crate::repositories::Which;
 use clap::Subcommand;
 use std::path::PathBuf;
 
-/// Shows what is archived and what is missing
+/// Inspect the WAL archive and find gaps
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pgctl wal status            # of every node: what waits, what was archived, what failed
-  pgctl wal holes             # segments that a repository should have and has not; exit code 1 if there are any")]
+  pgctl wal status            # waiting, archived and failed files per node
+  pgctl wal holes             # gaps in the archive; exits with 1 if there are any")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -23,30 +23,30 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Asks every node what it has archived, and what waits
+    /// Show the WAL archiving status of every data node
     #[command(after_help = "Examples:\n  pgctl wal status\n  pgctl wal status -o json | jq '.[].ready'")]
     Status,
-    /// Lists what is archived and what is missing, read without any agent
+    /// List archived WAL ranges and gaps (no agent required)
     ///
-    /// Exit code 1 if anything is missing.
+    /// Exits with 1 if any segment is missing.
     #[command(after_help = "Examples:\n  pgctl wal holes\n  pgctl wal holes --repository far -o json")]
     Holes {
         #[command(flatten)]
         which: Which,
     },
-    /// Fetches a file for the recovery of a restored server; its restore_command calls this
+    /// Fetch a WAL file; used as the restore_command of a restored server
     ///
-    /// Ends with 0 when the file is in place, with 1 when there is none by the restore's plan, and otherwise with 200, which
-    /// stops the server instead of ending its recovery early.
+    /// Exits with 0 if the file was fetched, and with 1 if the restore plan does not include it. Any other failure
+    /// exits with 200, which stops the server instead of ending recovery early.
     #[command(after_help = "Examples:\n  pgctl wal get --order /data/pgctl.recovery.json %f %p")]
     Get {
-        /// The plan that `pgctl restore` left in the data directory
+        /// Restore plan that `pgctl restore` wrote to the data directory
         #[arg(long, value_name = "FILE")]
         order: PathBuf,
-        /// %f
+        /// WAL file name (%f)
         #[arg(value_name = "NAME")]
         name: String,
-        /// %p
+        /// Destination path (%p)
         #[arg(value_name = "PATH")]
         path: PathBuf,
         #[command(flatten)]

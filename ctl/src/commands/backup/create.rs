@@ -13,15 +13,14 @@ use std::io::IsTerminal;
 pub struct Args {
     #[command(flatten)]
     through: Through,
-    /// Read at most so many MB a second from the server
+    /// Maximum transfer rate from the server, in MB per second
     #[arg(long, value_name = "MB", value_parser = clap::value_parser!(u32).range(1..=1000))]
     max_rate_mb: Option<u32>,
-    /// Copy only what has changed since the newest backup (PostgreSQL 17 or newer); a full one is taken where that cannot be told:
-    /// on an older server, and after each change of timeline
+    /// Copy only changes since the newest backup (PostgreSQL 17 or later). Falls back to a full backup on older servers
+    /// and after a timeline change
     #[arg(long)]
     incremental: bool,
-    /// Do not wait: have the cluster take a full one as by its schedule, on a node that it chooses, and on another one if that fails
-    /// or dies
+    /// Queue a full backup and return immediately. The cluster chooses a node, and retries on another if it fails
     #[arg(long, conflicts_with_all = ["incremental", "max_rate_mb"])]
     order: bool,
 }
@@ -42,8 +41,13 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     };
     let of = |status: tonic::Status| {
         Failure::of_agent(&status).unwrap_or_else(|| Failure::Unknown {
-            message: format!("{}: {}", member.name, status.message()),
-            next: "the backup goes on without this command: see `pgctl backup list`".to_owned(),
+            message: format!(
+                "backup request to node \"{}\" failed: {}",
+                member.name,
+                status.message()
+            ),
+            next: "If the backup started, it continues in the background. Check `pgctl backup list`."
+                .to_owned(),
         })
     };
     let mut stream = chosen
@@ -53,14 +57,14 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         .map_err(of)?
         .into_inner();
     if !args.order {
-        eprintln!("backup of {} ({})", member.name, member.role);
+        eprintln!("backing up node \"{}\" ({})", member.name, member.role);
     }
     while let Some(progress) = stream.message().await.map_err(of)? {
         if progress.phase == "ordered" {
             return match globals.output {
                 Format::Json => output::json(&Ordered { ordered: true }),
                 Format::Table => output::line(
-                    "it is ordered, and tried until it comes off: see `pgctl backup schedule show`",
+                    "backup queued; it is retried until it succeeds (see `pgctl backup schedule show`)",
                 ),
             };
         }
@@ -70,8 +74,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
     }
     Err(Failure::Unknown {
-        message: format!("the agent of {} stopped telling", member.name),
-        next: "see `pgctl backup list`".to_owned(),
+        message: format!("node \"{}\" stopped reporting backup progress", member.name),
+        next: "Check `pgctl backup list`.".to_owned(),
     })
 }
 
@@ -105,18 +109,18 @@ fn end(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Re
     if !outcome.succeeded {
         return Err(Failure::refused(
             "backup-failed",
-            format!("backup {}: {}", outcome.id, progress.message),
+            format!("backup \"{}\" failed: {}", outcome.id, progress.message),
         ));
     }
     match format {
         Format::Json => output::json(outcome),
         Format::Table => output::line(format!(
-            "{}: {}{} in {} stored, {} to {} on timeline {}, in {}",
+            "{}: {}{} ({} stored), WAL {} to {} on timeline {}, took {}",
             outcome.id,
             if outcome.parent.is_empty() {
                 String::new()
             } else {
-                format!("increment of {}, ", outcome.parent)
+                format!("incremental backup based on {}, ", outcome.parent)
             },
             bytes(outcome.bytes),
             bytes(outcome.stored_bytes),

@@ -13,10 +13,10 @@ use std::io::IsTerminal;
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("which").args(["latest", "random"]))]
 pub struct Args {
-    /// The newest backup, to the end of the archive (the default)
+    /// Restore the newest backup and recover to the end of the archive (default)
     #[arg(long)]
     latest: bool,
-    /// An older backup, where there is one, to a point on the way
+    /// Restore an older backup, if available, and recover to an intermediate target
     #[arg(long)]
     random: bool,
     #[command(flatten)]
@@ -31,7 +31,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     };
     let asked = chosen.client.drill(request).await;
     let mut stream = asked.map_err(|status| chosen.failed(&status))?.into_inner();
-    eprintln!("drill on {}", chosen.member.name);
+    eprintln!("running restore drill on node \"{}\"", chosen.member.name);
     while let Some(progress) = stream.message().await.map_err(|status| chosen.failed(&status))? {
         if std::io::stderr().is_terminal() && progress.outcome.is_none() {
             eprintln!("{} ({})", progress.phase, span(progress.elapsed_ms));
@@ -48,7 +48,7 @@ fn end(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> {
         return Err(Failure::refused(
             "drill-failed",
             format!(
-                "backup {} of {}: {}",
+                "restore drill failed for backup \"{}\" in repository \"{}\": {}",
                 text_or_dash(&outcome.backup),
                 text_or_dash(&outcome.repository),
                 outcome.error
@@ -60,14 +60,17 @@ fn end(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> {
     }
     let lines = [
         ("drill", outcome.id.clone()),
-        ("backup", format!("{} of {}", outcome.backup, outcome.repository)),
+        (
+            "backup",
+            format!("{} in repository {}", outcome.backup, outcome.repository),
+        ),
         (
             "reached",
             format!("{} on timeline {}", outcome.reached_lsn, outcome.timeline),
         ),
         ("newest commit", or_dash(outcome.reached_unix_ms.map(utc))),
         ("newest canary", or_dash(outcome.canary_unix_ms.map(utc))),
-        ("had to reach", outcome.expected_lsn.clone()),
+        ("required LSN", outcome.expected_lsn.clone()),
         (
             "restored",
             format!("{} in {}", bytes(outcome.bytes), span(outcome.restore_ms)),
@@ -85,7 +88,7 @@ fn end(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> {
         (
             "newest epoch",
             format!(
-                "{} of {}",
+                "{} at {}",
                 text_or_dash(&outcome.newest_epoch),
                 text_or_dash(&outcome.newest_epoch_at)
             ),

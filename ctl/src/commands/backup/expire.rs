@@ -12,28 +12,28 @@ use std::sync::Mutex;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Say what would go and what could be restored then, and change nothing
+    /// Show what would expire and the remaining recovery window, without changing anything
     #[arg(long)]
     preview: bool,
-    /// Keep so many full backups, with their increments and all WAL since
+    /// Number of full backups to keep, with their incremental backups and all later WAL
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     last: Option<u32>,
-    /// Keep what restores every moment of so long ago, such as 14d
+    /// Recovery window to keep, such as 14d
     #[arg(long, value_name = "AGE")]
     within: Option<Age>,
-    /// Keep one backup of each of so many days
+    /// Number of daily backups to keep
     #[arg(long, value_name = "COUNT")]
     daily: Option<u32>,
-    /// Of each of so many weeks
+    /// Number of weekly backups to keep
     #[arg(long, value_name = "COUNT")]
     weekly: Option<u32>,
-    /// Of each of so many months
+    /// Number of monthly backups to keep
     #[arg(long, value_name = "COUNT")]
     monthly: Option<u32>,
-    /// Of each of so many years
+    /// Number of yearly backups to keep
     #[arg(long, value_name = "COUNT")]
     yearly: Option<u32>,
-    /// Delete what has been marked for so long, such as 24h; 0s: at once
+    /// Delay between marking and deleting an object, such as 24h; 0s deletes immediately
     #[arg(long, value_name = "AGE")]
     grace: Option<Age>,
     #[command(flatten)]
@@ -42,11 +42,11 @@ pub struct Args {
 
 /// What lies beside the backups, in words.
 const BESIDE: [(Sort, &str); 5] = [
-    (Sort::Quarantine, "in quarantine"),
-    (Sort::Diverged, "files of WAL beyond a fork"),
-    (Sort::Evidence, "findings of drills"),
-    (Sort::Dump, "dumps whose time is over"),
-    (Sort::UnfinishedDump, "dumps that were never finished"),
+    (Sort::Quarantine, "quarantined objects"),
+    (Sort::Diverged, "diverged WAL files"),
+    (Sort::Evidence, "restore drill reports"),
+    (Sort::Dump, "expired dumps"),
+    (Sort::UnfinishedDump, "unfinished dumps"),
 ];
 
 #[derive(Serialize)]
@@ -63,7 +63,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Ok(under_way) => under_way,
         Err(_) => {
             eprintln!(
-                "no agent says which backups are being made: what nobody has written to for two days is taken for given up"
+                "could not ask an agent for running backups: unfinished backups with no writes for two \
+                 days are treated as abandoned"
             );
             Vec::new()
         }
@@ -71,7 +72,10 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let mut done = Vec::new();
     for opened in args.which.open_each().await? {
         let Some(policy) = policy(args, &opened)? else {
-            eprintln!("repository {} has no retention: nothing goes", opened.config.name);
+            eprintln!(
+                "skipping repository \"{}\": no retention policy",
+                opened.config.name
+            );
             continue;
         };
         let meter = Mutex::new(Meter::of(&opened.config.name));
@@ -80,7 +84,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 meter.tell(text);
             }
         };
-        tell("looks at what is there".to_owned());
+        tell("scanning repository".to_owned());
         let expiry = expire_telling(
             &opened.repository,
             &opened.line,
@@ -101,8 +105,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
     if done.is_empty() {
         return Err(Failure::usage(format!(
-            "no repository of {} has a policy: add `retention = {{ within = \"14d\" }}` to its \
-             [[archive.repositories]], or give one, such as --within 14d",
+            "no retention policy is configured in \"{}\": add `retention = {{ within = \"14d\" }}` to \
+             [[archive.repositories]], or use an option such as --within 14d",
             args.which.config.display()
         )));
     }
@@ -138,17 +142,17 @@ fn print(done: &Done) -> Result<(), Failure> {
     let expiry = &done.expiry;
     output::line(format!("repository {}", done.repository))?;
     for kept in &expiry.verdict.kept {
-        output::line(format!("  stays  {}  {}", kept.backup, reasons(kept)))?;
+        output::line(format!("  keep    {}  {}", kept.backup, reasons(kept)))?;
     }
     for going in &expiry.going {
         let state = match (going.marked_ms, going.finished) {
-            (None, _) if done.preview => format!("would be marked, and go {}", time(going.due_ms)),
-            (None, _) => format!("is marked now, and goes {}", time(going.due_ms)),
-            (Some(_), _) => format!("was marked, and goes {}", time(going.due_ms)),
+            (None, _) if done.preview => format!("would be marked for deletion after {}", time(going.due_ms)),
+            (None, _) => format!("now marked for deletion after {}", time(going.due_ms)),
+            (Some(_), _) => format!("already marked for deletion after {}", time(going.due_ms)),
         };
         let unfinished = if going.finished { "" } else { "  (never finished)" };
         output::line(format!(
-            "  goes   {}  {}, {state}{unfinished}",
+            "  expire  {}  {}, {state}{unfinished}",
             going.backup,
             bytes(going.stored_bytes)
         ))?;
@@ -161,7 +165,7 @@ fn print(done: &Done) -> Result<(), Failure> {
         .sum();
     if segments > 0 {
         output::line(format!(
-            "  goes   WAL that nothing needs then: {segments} segments, {}",
+            "  expire  WAL that is no longer needed: {segments} segments, {}",
             bytes(expiry.wal_bytes)
         ))?;
     }
@@ -173,32 +177,29 @@ fn print(done: &Done) -> Result<(), Failure> {
         };
         let stored = bytes(all.iter().map(|one| one.stored_bytes).sum());
         output::line(format!(
-            "  goes   {} {what}, {stored}, {marked} of them marked before; the first {}",
+            "  expire  {} {what}, {stored}, {marked} already marked; first deletion after {}",
             all.len(),
             time(first)
         ))?;
     }
     for one in &expiry.put_off {
-        output::line(format!(
-            "  was due and stays for now: {}: {}",
-            one.backup, one.why
-        ))?;
+        output::line(format!("  deletion postponed: {}: {}", one.backup, one.why))?;
     }
     for id in &expiry.rescued {
-        output::line(format!("  was marked and stays: {id}"))?;
+        output::line(format!("  no longer marked for deletion: {id}"))?;
     }
-    for (when, windows) in [("now", &expiry.before), ("then", &expiry.after)] {
+    for (when, windows) in [("before", &expiry.before), ("after", &expiry.after)] {
         if windows.is_empty() {
-            output::line(format!("  {when} nothing can be restored"))?;
+            output::line(format!("  recovery window {when} expiration: none"))?;
         }
         for window in windows {
-            output::line(format!("  {when} can be restored: {}", shown(window)))?;
+            output::line(format!("  recovery window {when} expiration: {}", shown(window)))?;
         }
     }
     let deleted = &expiry.deleted;
     if !done.preview {
         output::line(format!(
-            "  deleted: {} backups, {} segments, {} other things, {}",
+            "  deleted: {} backups, {} segments, {} other objects, {}",
             deleted.backups.len(),
             deleted.segments,
             deleted.beside,
@@ -225,21 +226,21 @@ fn reasons(kept: &Kept) -> String {
 
 fn reason(reason: &Reason) -> String {
     match reason {
-        Reason::Last => "among the last".to_owned(),
-        Reason::Within => "within the time".to_owned(),
-        Reason::BeginsWindow => "the time within begins with it".to_owned(),
+        Reason::Last => "within the retention count".to_owned(),
+        Reason::Within => "within the recovery window".to_owned(),
+        Reason::BeginsWindow => "starts the recovery window".to_owned(),
         Reason::Daily => "daily".to_owned(),
         Reason::Weekly => "weekly".to_owned(),
         Reason::Monthly => "monthly".to_owned(),
         Reason::Yearly => "yearly".to_owned(),
         Reason::Pinned(None) => "pinned".to_owned(),
         Reason::Pinned(Some(until)) => format!("pinned until {}", time(*until)),
-        Reason::Held => "held".to_owned(),
-        Reason::Newest => "the newest that is complete".to_owned(),
-        Reason::NewestProven => "the newest that was proven".to_owned(),
-        Reason::WaitingForWal => "its WAL may still come".to_owned(),
-        Reason::UnderWay => "it is being made".to_owned(),
-        Reason::NeededBy(id) => format!("{id} is an increment of it"),
+        Reason::Held => "legal hold".to_owned(),
+        Reason::Newest => "newest complete backup".to_owned(),
+        Reason::NewestProven => "newest restore-tested backup".to_owned(),
+        Reason::WaitingForWal => "waiting for WAL".to_owned(),
+        Reason::UnderWay => "in progress".to_owned(),
+        Reason::NeededBy(id) => format!("required by incremental backup {id}"),
     }
 }
 

@@ -62,7 +62,7 @@ impl Shown<'_> {
     fn note(&self) -> String {
         let mut notes = Vec::new();
         if let Some(parent) = self.parent {
-            notes.push(format!("increment of {parent}"));
+            notes.push(format!("incremental, based on {parent}"));
         }
         match self.tablespaces.len() {
             0 => {}
@@ -70,15 +70,15 @@ impl Shown<'_> {
             many => notes.push(format!("{many} tablespaces")),
         }
         if let Some(at) = self.expires_unix_ms {
-            notes.push(format!("goes {}", utc(milliseconds(at))));
+            notes.push(format!("expires {}", utc(milliseconds(at))));
         }
         if self.pins.iter().any(|pin| pin.hold) {
-            notes.push("held".to_owned());
+            notes.push("legal hold".to_owned());
         } else if !self.pins.is_empty() {
             notes.push("pinned".to_owned());
         }
         if self.proven_unix_ms.is_some() {
-            notes.push("proven".to_owned());
+            notes.push("restore-tested".to_owned());
         }
         notes.join(", ")
     }
@@ -166,7 +166,7 @@ pub async fn show(format: Format, which: &Which, id: &str) -> Result<(), Failure
     let entry = entries.iter().find(|entry| entry.id == id).ok_or_else(|| {
         Failure::refused(
             "no-such-backup",
-            format!("there is no finished backup {id}: see `pgctl backup list`"),
+            format!("backup \"{id}\" does not exist or is unfinished: see `pgctl backup list`"),
         )
     })?;
     let notes = Notes::read(&opened).await?;
@@ -183,14 +183,14 @@ pub async fn show(format: Format, which: &Which, id: &str) -> Result<(), Failure
         ("backup", backup.id.to_owned()),
         ("state", backup.state.to_owned()),
         (
-            "of",
+            "node",
             format!(
                 "{} ({})",
                 backup.node,
                 if backup.from_standby { "standby" } else { "primary" }
             ),
         ),
-        ("begun", utc(milliseconds(backup.begun_unix_ms))),
+        ("started", utc(milliseconds(backup.begun_unix_ms))),
         ("ended", utc(milliseconds(backup.ended_unix_ms))),
         ("server version", backup.server_version.to_string()),
         ("timeline", backup.timeline.to_string()),

@@ -9,15 +9,16 @@ use serde::Serialize;
 
 #[derive(Debug, clap::Args)]
 pub struct PinArgs {
+    /// Backup ID, as shown by `pgctl backup list`
     #[arg(value_name = "BACKUP")]
     id: String,
-    /// Until this moment, with a zone, such as '2027-01-01 00:00+00'; otherwise until it is taken off
+    /// Expiration time of the pin, with a time zone, such as '2027-01-01 00:00+00' [default: never]
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// As a legal hold, which only `unpin --hold` takes off
+    /// Place a legal hold, which only `unpin --hold` removes
     #[arg(long, conflicts_with = "until")]
     hold: bool,
-    /// Why, for people
+    /// Reason to record with the pin
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     #[command(flatten)]
@@ -26,9 +27,10 @@ pub struct PinArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct UnpinArgs {
+    /// Backup ID, as shown by `pgctl backup list`
     #[arg(value_name = "BACKUP")]
     id: String,
-    /// Take the legal holds off, and not the pins
+    /// Remove legal holds instead of pins
     #[arg(long)]
     hold: bool,
     #[command(flatten)]
@@ -68,7 +70,10 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
                 pin: mine.clone(),
             }),
             Err(error) => {
-                eprintln!("repository {}: {error}", opened.config.name);
+                eprintln!(
+                    "could not pin the backup in repository \"{}\": {error}",
+                    opened.config.name
+                );
                 last_error = Some(error);
             }
         }
@@ -80,9 +85,9 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
         return output::json(&pinned);
     }
     let how = match (args.hold, until_ms) {
-        (true, _) => "held until it is taken off with unpin --hold".to_owned(),
+        (true, _) => "on legal hold until removed with `pgctl backup unpin --hold`".to_owned(),
         (_, Some(until)) => format!("kept until {}", utc(u64::try_from(until).unwrap_or(0))),
-        _ => "kept until it is taken off with unpin".to_owned(),
+        _ => "kept until unpinned with `pgctl backup unpin`".to_owned(),
     };
     for one in &pinned {
         output::line(format!("{} in {}: {how}", args.id, one.repository))?;
@@ -106,14 +111,14 @@ pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
         let what = if args.hold { "legal hold" } else { "pin" };
         return Err(Failure::refused(
             "not-pinned",
-            format!("{} has no {what}", args.id),
+            format!("backup \"{}\" has no {what}", args.id),
         ));
     }
     match format {
         Format::Json => output::json(&done),
         Format::Table => done.iter().try_for_each(|one| {
             output::line(format!(
-                "{} in {}: {} taken off",
+                "{} in {}: {} removed",
                 args.id, one.repository, one.taken_off
             ))
         }),

@@ -44,7 +44,7 @@ async fn ask(session: &Session, peer: &str) -> Result<ScheduleReply, String> {
     };
     match tokio::time::timeout(WITHIN, asked).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
-        Err(_) => Err("no answer in time".to_owned()),
+        Err(_) => Err("request timed out".to_owned()),
     }
 }
 

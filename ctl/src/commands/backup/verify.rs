@@ -11,13 +11,13 @@ const DAY_MS: i64 = 86_400_000;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Read this backup, with all that it is an increment of and its WAL, instead of everything
+    /// Verify only this backup, its parent backups and its WAL
     #[arg(value_name = "BACKUP")]
     id: Option<String>,
-    /// Read a part, such as 5%; another one each day, so that 5% reads everything within 20 days
+    /// Verify a sample that rotates daily; 5% covers the repository in 20 days
     #[arg(long, value_name = "PERCENT", value_parser = percent, conflicts_with = "id")]
     share: Option<f64>,
-    /// Replace what is damaged or missing by what another repository of the file has; the damaged object is kept aside
+    /// Repair damaged or missing objects from another configured repository; damaged copies are set aside
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
@@ -35,11 +35,11 @@ fn percent(text: &str) -> Result<f64, String> {
     let number: f64 = text
         .trim_end_matches('%')
         .parse()
-        .map_err(|_| "write it as 5%".to_owned())?;
+        .map_err(|_| "expected a percentage, such as 5%".to_owned())?;
     let right = text.ends_with('%') && number > 0.0 && number <= 100.0;
     right
         .then_some(number / 100.0)
-        .ok_or_else(|| "it must be more than 0% and at most 100%".to_owned())
+        .ok_or_else(|| "percentage must be greater than 0% and at most 100%".to_owned())
 }
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
@@ -77,11 +77,12 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     }
     Err(Failure::Refused {
         id: "damaged".to_owned(),
-        message: format!("{left} objects are damaged, missing or not what they should be"),
+        message: format!("{left} objects are damaged, missing or invalid"),
         next: if args.repair {
-            "no repository has them as they should be: take a new backup (`pgctl backup create`)"
+            "No repository has intact copies. Take a new backup with `pgctl backup create`."
         } else {
-            "repeat with --repair if there is another repository, or take a new backup (`pgctl backup create`)"
+            "Retry with --repair if you have another repository, or take a new backup with `pgctl backup \
+             create`."
         }
         .to_owned(),
     })
@@ -103,7 +104,10 @@ async fn sources(args: &Args, opened: &[Opened]) -> Result<Vec<Repository>, Fail
         }
         match Repository::open(&config).await {
             Ok(source) => sources.push(source),
-            Err(error) => eprintln!("nothing is taken from repository {}: {error}", config.name),
+            Err(error) => eprintln!(
+                "could not open repository \"{}\" as a repair source: {error}",
+                config.name
+            ),
         }
     }
     Ok(sources)
@@ -112,8 +116,8 @@ async fn sources(args: &Args, opened: &[Opened]) -> Result<Vec<Repository>, Fail
 fn print(done: &Done) -> Result<(), Failure> {
     let verified = &done.verified;
     output::line(format!(
-        "repository {}: read {} of {} objects, {} of {}; {} backups whole with {} tablespaces, {} pages with the \
-         right checksum",
+        "repository {}: read {} of {} objects, {} of {}; {} backups intact with {} tablespaces, {} pages \
+         with valid checksums",
         done.repository,
         verified.objects,
         verified.all_objects,
@@ -127,7 +131,7 @@ fn print(done: &Done) -> Result<(), Failure> {
         let mended = finding
             .mended_from
             .as_ref()
-            .map(|from| format!("; MENDED from {from}"))
+            .map(|from| format!("; REPAIRED from {from}"))
             .unwrap_or_default();
         output::line(format!(
             "  {}: {}: {}{mended}",

@@ -11,17 +11,18 @@ use std::io::IsTerminal;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A database; may be given several times. Without any: all, and the globals
+    /// Database to dump (repeatable) [default: all databases and global objects]
     #[arg(long, value_name = "NAME")]
     database: Vec<String>,
-    /// The roles and their settings as well
+    /// Also dump roles and their settings
     #[arg(long)]
     globals: bool,
-    /// Let retention delete them after this moment, with a zone, such as '2027-01-01 00:00+00'; otherwise they stay
+    /// Time after which retention may delete the dumps, with a time zone, such as '2027-01-01 00:00+00' [default:
+    /// never]
     #[arg(long, value_name = "TIME")]
     keep_until: Option<String>,
-    /// Dump each database with so many connections at once, in pg_dump's directory format; needs as much room on the node as the
-    /// database has
+    /// Number of parallel jobs per database. More than one uses pg_dump's directory format and requires free disk space
+    /// on the node equal to the database size
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
     jobs: u32,
     #[command(flatten)]
@@ -39,7 +40,10 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     };
     let asked = chosen.client.create_dump(request).await;
     let mut stream = asked.map_err(|status| chosen.failed(&status))?.into_inner();
-    eprintln!("dump of {} ({})", chosen.member.name, chosen.member.role);
+    eprintln!(
+        "dumping from node \"{}\" ({})",
+        chosen.member.name, chosen.member.role
+    );
     while let Some(progress) = stream.message().await.map_err(|status| chosen.failed(&status))? {
         if !progress.ended {
             if std::io::stderr().is_terminal() {

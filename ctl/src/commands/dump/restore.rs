@@ -15,30 +15,31 @@ use std::process::{Command, ExitStatus, Stdio};
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("to").args(["file", "dbname"]).required(true))]
 pub struct Args {
+    /// Dump ID, as shown by `pgctl dump list`
     #[arg(value_name = "DUMP")]
     id: String,
-    /// The file to write; it must not exist
+    /// Output file, which must not exist
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The database to load it into, as a connection string; runs pg_restore (psql for globals) of your PATH
+    /// Connection string of the target database; runs pg_restore (psql for global objects) from PATH
     #[arg(long, value_name = "CONNECTION")]
     dbname: Option<String>,
-    /// Only this table; may be given several times
+    /// Restore only this table (repeatable)
     #[arg(long, value_name = "TABLE", requires = "dbname")]
     table: Vec<String>,
-    /// Only this schema; may be given several times
+    /// Restore only this schema (repeatable)
     #[arg(long, value_name = "SCHEMA", requires = "dbname")]
     schema: Vec<String>,
-    /// Drop what is there before it is made anew
+    /// Drop existing objects before recreating them
     #[arg(long, requires = "dbname")]
     clean: bool,
-    /// Where pg_restore and psql are, instead of your PATH: of the dumped server's version or a later one
+    /// Directory containing pg_restore and psql, of the dumped server's version or later [default: search PATH]
     #[arg(long, value_name = "DIR", requires = "dbname")]
     bin_dir: Option<PathBuf>,
-    /// Load it with so many connections at once; it is written below --work-dir first
+    /// Number of parallel jobs; with more than one, the dump is first written to --work-dir
     #[arg(long, value_name = "COUNT", requires = "dbname", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     jobs: u32,
-    /// Where it is unpacked if it has several files, or with --jobs; needs room for all of it
+    /// Temporary directory for directory-format dumps and --jobs; requires free space for the entire dump
     #[arg(long, value_name = "DIR", requires = "dbname", default_value = "/var/tmp")]
     work_dir: PathBuf,
     #[command(flatten)]
@@ -62,7 +63,10 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let dump = found.into_iter().find(|dump| dump.id == args.id).ok_or_else(|| {
         Failure::refused(
             "no-such-dump",
-            format!("there is no finished dump {}: see `pgctl dump list`", args.id),
+            format!(
+                "dump \"{}\" does not exist or is unfinished: see `pgctl dump list`",
+                args.id
+            ),
         )
     })?;
     let several = dump.format == DumpFormat::Directory;
@@ -79,7 +83,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             load(format, &opened.repository, &dump, dbname, args).await?;
             loaded(format, &dump)
         }
-        (None, None) => Err(Failure::usage("give --file or --dbname")),
+        (None, None) => Err(Failure::usage("either --file or --dbname is required")),
     }
 }
 
@@ -95,7 +99,11 @@ fn in_json(dump: &Dump, file: Option<&Path>) -> Result<(), Failure> {
 fn loaded(format: Format, dump: &Dump) -> Result<(), Failure> {
     match format {
         Format::Json => in_json(dump, None),
-        Format::Table => output::line(format!("loaded {} bytes of {}", dump.bytes, dump.id)),
+        Format::Table => output::line(format!(
+            "loaded {} from dump {}",
+            output::bytes(dump.bytes),
+            dump.id
+        )),
     }
 }
 
@@ -106,11 +114,15 @@ fn written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failure> {
     let next = if dump.database.is_empty() {
         "load it with: psql -X -f"
     } else if dump.format == DumpFormat::Directory {
-        "unpack it into a folder (tar -C FOLDER -xf) and load that with: pg_restore -j 4 -d DATABASE FOLDER;"
+        "before running `pg_restore -j 4 -d DATABASE DIR`, extract it with: tar -C DIR -xf"
     } else {
         "load it with: pg_restore -d DATABASE"
     };
-    output::line(format!("{} bytes; {next} {}", dump.bytes, path.display()))
+    output::line(format!(
+        "wrote {}; {next} {}",
+        output::bytes(dump.bytes),
+        path.display()
+    ))
 }
 
 /// Into a file that is not there yet, durably.
@@ -130,7 +142,10 @@ impl Work {
         let path = folder.join(format!("pgctl-{id}-{}", std::process::id()));
         let made = std::fs::DirBuilder::new().mode(0o700).create(&path);
         made.map_err(|error| {
-            Failure::local(format!("{}: {error}: choose another --work-dir", path.display()))
+            Failure::local(format!(
+                "could not create directory \"{}\": {error}; choose another --work-dir",
+                path.display()
+            ))
         })?;
         Ok(Work(path))
     }
@@ -139,7 +154,10 @@ impl Work {
 impl Drop for Work {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            eprintln!("{}: {error}: remove it", self.0.display());
+            eprintln!(
+                "could not remove directory \"{}\": {error}; remove it manually",
+                self.0.display()
+            );
         }
     }
 }
@@ -202,10 +220,12 @@ fn succeeded(command: &Command, dump: &Dump, ended: std::io::Result<ExitStatus>)
     match ended {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::local(format!(
-            "{program}: {status}: what it said stands above; it must be of version {} or later (--bin-dir)",
+            "{program} failed ({status}): see its output above; version {} or later is required (--bin-dir)",
             dump.server_version / 10_000
         ))),
-        Err(error) => Err(Failure::local(format!("{program}: {error}: is it on your PATH?"))),
+        Err(error) => Err(Failure::local(format!(
+            "could not run \"{program}\": {error}; check PATH or use --bin-dir"
+        ))),
     }
 }
 
@@ -237,7 +257,7 @@ async fn load(
     let mut input = child
         .stdin
         .take()
-        .ok_or_else(|| Failure::local("the program has no input"))?;
+        .ok_or_else(|| Failure::local("could not open a pipe to the restore program"))?;
     let passed = read_dump(repository, dump, |piece| input.write_all(piece)).await;
     drop(input);
     succeeded(&command, dump, child.wait())?;

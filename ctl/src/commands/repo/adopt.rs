@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The id that it had, as the agents' error names it; otherwise it is given a new one
+    /// Previous repository ID, from the agents' error message [default: a new ID]
     #[arg(long, value_name = "ID")]
     id: Option<String>,
-    /// All that it held is lost for good: begin it anew, and have the agents go on with it under the same name
+    /// Reinitialize a repository whose contents are permanently lost; agents resume using it under the same name
     #[arg(long)]
     lost: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y', requires = "lost")]
     yes: bool,
     #[command(flatten)]
@@ -34,10 +34,15 @@ struct Adopted {
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let (mut configs, _) = args.which.read_each()?;
     if args.lost && configs.len() > 1 {
-        return Err(Failure::usage("say which one is lost: --repository NAME"));
+        return Err(Failure::usage(
+            "multiple repositories are configured: specify the lost one with --repository NAME",
+        ));
     }
     if configs.is_empty() {
-        let message = format!("{} has no [[archive.repositories]]", args.which.config.display());
+        let message = format!(
+            "file \"{}\" has no [[archive.repositories]]",
+            args.which.config.display()
+        );
         return Err(Failure::usage(message));
     }
     let config = configs.swap_remove(0);
@@ -62,13 +67,13 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
     let (name, id) = (&adopted.repository, &adopted.id);
     if !written {
-        return output::line(format!("repository {name} has the id {id}: nothing to do"));
+        return output::line(format!("repository {name} already has ID {id}: nothing to do"));
     }
-    output::line(format!("repository {name} has the id {id} from now on"))?;
+    output::line(format!("repository {name} now has ID {id}"))?;
     if args.lost {
         output::line(format!(
-            "the agents go on with it within a minute. What it held comes back from another repository: pgctl repo copy --from \
-             OTHER --to {name}; without one take a new backup: pgctl backup create"
+            "The agents resume using the repository within a minute. Refill it with `pgctl repo copy \
+             --from OTHER --to {name}`, or take a new backup with `pgctl backup create`."
         ))?;
     }
     Ok(())
@@ -77,12 +82,12 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 fn question(config: &RepositoryConfig) -> String {
     let place = config.path.as_ref().map_or_else(String::new, |path| {
         format!(
-            " A disk that is only not mounted looks the same: is all mounted that belongs to {}?",
+            " An unmounted volume also looks empty: check the mounts for \"{}\".",
             path.display()
         )
     });
     format!(
-        "All that repository {} held counts as lost from now on.{place} Begin it anew?",
+        "All contents of repository \"{}\" will be treated as lost.{place} Reinitialize it?",
         config.name
     )
 }
@@ -110,12 +115,12 @@ async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
     }
     if members.is_none() || !silent.is_empty() {
         let who = match silent.as_slice() {
-            [] => "no agent".to_owned(),
-            silent => format!("not every agent ({} did not)", silent.join(", ")),
+            [] => "any agent".to_owned(),
+            silent => format!("some agents ({})", silent.join(", ")),
         };
         eprintln!(
-            "{who} has said under which id it knew the repository: if one refuses it later, its error names the id; then repeat \
-             this with --id ID"
+            "could not get the previous repository ID from {who}: if an agent rejects the repository \
+             later, repeat this command with --id ID, using the ID in its error message"
         );
     }
     known.into_iter().collect()

@@ -12,13 +12,13 @@ const NAMED: usize = 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The repository that has what is to be copied
+    /// Source repository
     #[arg(long, value_name = "NAME")]
     from: String,
-    /// The repository that lacks it
+    /// Destination repository
     #[arg(long, value_name = "NAME")]
     to: String,
-    /// A file with [[archive.repositories]]: a node's configuration, or a copy of those entries
+    /// Node configuration file, or any file with [[archive.repositories]] entries
     #[arg(
         long,
         value_name = "FILE",
@@ -26,10 +26,10 @@ pub struct Args {
         default_value = "/etc/pgctl/node.toml"
     )]
     config: PathBuf,
-    /// The cluster's name, if the file does not have it
+    /// Cluster name [default: from the configuration file]
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
-    /// Only this one of several databases of that name
+    /// Copy only this incarnation, if several clusters have used the same name
     #[arg(long, value_name = "ID")]
     incarnation: Option<String>,
 }
@@ -49,7 +49,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let (to, _) = open(args, &args.to).await?;
     let cluster = cluster.ok_or_else(|| {
         Failure::usage(format!(
-            "{} does not name the cluster: name it with --cluster",
+            "file \"{}\" has no cluster name: specify one with --cluster",
             args.config.display()
         ))
     })?;
@@ -60,7 +60,10 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             .is_none_or(|id| line.incarnation() == id)
     });
     if lines.is_empty() {
-        let message = format!("repository {} has nothing of cluster {cluster}", args.from);
+        let message = format!(
+            "repository \"{}\" has no data for cluster \"{cluster}\"",
+            args.from
+        );
         return Err(Failure::refused("nothing-archived", message));
     }
     let mut done = Vec::new();
@@ -72,7 +75,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             .map_err(|error| Failure::Refused {
                 id: "repository".to_owned(),
                 message: error.to_string(),
-                next: "repeat it: it goes on where it was".to_owned(),
+                next: "Run the command again to resume the copy.".to_owned(),
             })?;
         drop(meter);
         done.push(Done {
@@ -94,10 +97,11 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     Err(Failure::Refused {
         id: "left-out".to_owned(),
         message: format!(
-            "{left} things were left out: {} does not have them whole",
+            "could not copy {left} objects: they are damaged or incomplete in repository \"{}\"",
             args.from
         ),
-        next: "copy them from another repository, or take a new backup (`pgctl backup create`)".to_owned(),
+        next: "Copy them from another repository, or take a new backup with `pgctl backup create`."
+            .to_owned(),
     })
 }
 
@@ -116,7 +120,7 @@ async fn open(args: &Args, name: &str) -> Result<(Repository, Option<String>), F
 fn print(done: &Done) -> Result<(), Failure> {
     let copied = &done.copied;
     output::line(format!(
-        "{} (database {}): {} objects, {}; {} backups, {} dumps",
+        "{} (incarnation {}): {} objects, {}; {} backups, {} dumps",
         done.cluster,
         done.incarnation,
         copied.objects,
@@ -125,11 +129,11 @@ fn print(done: &Done) -> Result<(), Failure> {
         copied.dumps.len()
     ))?;
     for left in copied.left_out.iter().take(NAMED) {
-        output::line(format!("  left out: {}: {}", left.key, left.why))?;
+        output::line(format!("  skipped: {}: {}", left.key, left.why))?;
     }
     if copied.left_out.len() > NAMED {
         let more = copied.left_out.len() - NAMED;
-        output::line(format!("  and {more} more: -o json names them"))?;
+        output::line(format!("  and {more} more: use -o json to list all"))?;
     }
     Ok(())
 }

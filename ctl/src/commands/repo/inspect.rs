@@ -33,13 +33,13 @@ fn print(inspected: &Inspected) -> Result<(), Failure> {
     let survey = &inspected.survey;
     let id = match (&survey.id, survey.format) {
         (Some(id), Some(format)) => format!("id {id}, format {format}"),
-        _ => "NO repository.json: see `pgctl repo adopt`".to_owned(),
+        _ => "repository.json is MISSING: see `pgctl repo adopt`".to_owned(),
     };
     output::line(format!("repository {}: {id}", inspected.repository))?;
     let time = |ms: Option<i64>| or_dash(ms.and_then(|ms| u64::try_from(ms).ok()).map(utc));
     for line in &survey.lines {
         output::line(format!(
-            "  {} (database {}), written {} to {}",
+            "  {} (incarnation {}), written {} to {}",
             line.cluster,
             line.incarnation,
             time(line.oldest_ms),
@@ -54,21 +54,21 @@ fn print(inspected: &Inspected) -> Result<(), Failure> {
         }
         for (by, count) in &line.keys {
             let ours = if survey.key.as_deref() == Some(by) {
-                ", which the configuration has"
+                " (the configured key)"
             } else {
                 ""
             };
-            output::line(format!("    {count} data keys under the key {by}{ours}"))?;
+            output::line(format!("    {count} data keys encrypted with key {by}{ours}"))?;
         }
     }
     for path in &survey.temporary {
         output::line(format!(
-            "  left by a write that was broken off: {}",
+            "  temporary file from an interrupted write: {}",
             path.display()
         ))?;
     }
     for key in &survey.strange {
-        output::line(format!("  does not belong here: {key}"))?;
+        output::line(format!("  unexpected object: {key}"))?;
     }
     Ok(())
 }

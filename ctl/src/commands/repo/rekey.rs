@@ -17,10 +17,13 @@ struct Done {
 pub async fn run(format: Format, which: &Which, old_key_file: &Path) -> Result<(), Failure> {
     let shown = old_key_file.display();
     let text = std::fs::read_to_string(old_key_file)
-        .map_err(|error| Failure::usage(format!("{shown} cannot be read: {error}")))?;
+        .map_err(|error| Failure::usage(format!("could not read key file \"{shown}\": {error}")))?;
     // What was found is not told: it may be most of a key.
-    let old = Secret::parse(&text)
-        .ok_or_else(|| Failure::usage(format!("{shown}: a key must be 64 hexadecimal digits")))?;
+    let old = Secret::parse(&text).ok_or_else(|| {
+        Failure::usage(format!(
+            "invalid key in file \"{shown}\": expected 64 hexadecimal digits"
+        ))
+    })?;
     let mut all = Vec::new();
     for config in which
         .read_each()?
@@ -38,13 +41,13 @@ pub async fn run(format: Format, which: &Which, old_key_file: &Path) -> Result<(
         });
     }
     if all.is_empty() {
-        return Err(Failure::usage("no repository of the file has a key"));
+        return Err(Failure::usage("no selected repository has an encryption key"));
     }
     match format {
         Format::Json => output::json(&all),
         Format::Table => all.iter().try_for_each(|done| {
             output::line(format!(
-                "repository {}: {} data keys are under the new key now, {} were already",
+                "repository {}: {} data keys re-encrypted, {} already used the new key",
                 done.repository, done.rekeyed.changed, done.rekeyed.already
             ))
         }),

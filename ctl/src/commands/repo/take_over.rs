@@ -22,7 +22,8 @@ pub async fn run(format: Format, which: &Which, by: &str, yes: bool) -> Result<(
     let from = last.map(|(_, owner)| owner.cluster_id).unwrap_or_default();
     if from != by {
         let question = format!(
-            "Cluster {from} archives into {}. Will no server of it ever run again, so that {by} may?",
+            "Cluster {from} owns archive {}. Continue only if none of its servers will ever run again. \
+             Transfer the archive to cluster {by}?",
             opened.line
         );
         confirm(&question, yes)?;
@@ -42,7 +43,7 @@ pub async fn run(format: Format, which: &Which, by: &str, yes: bool) -> Result<(
     };
     match format {
         Format::Json => output::json(&done),
-        Format::Table if taken => output::line(format!("{by} archives into {} from now on", opened.line)),
-        Format::Table => output::line("it has it already: nothing to do"),
+        Format::Table if taken => output::line(format!("cluster {by} now owns archive {}", opened.line)),
+        Format::Table => output::line("the cluster already owns the archive: nothing to do"),
     }
 }

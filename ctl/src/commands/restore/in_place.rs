@@ -42,10 +42,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         return follow(globals, &session, &cluster).await;
     }
     if args.abort {
-        confirm(
-            "Give the restore up, and put everything back as it was?",
-            args.yes,
-        )?;
+        confirm("Abort the restore and return to the original data?", args.yes)?;
         let reply = ask(&session, &cluster, order("abort")).await?;
         eprintln!("{}", reply.last);
         return serve(globals, &session).await;
@@ -54,9 +51,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         return Err(Failure::refused(
             "not-inspecting",
             format!(
-                "there is nothing to commit: {}",
+                "cannot commit the restore: {}",
                 if now.phase.is_empty() {
-                    "no restore is under way"
+                    "no restore is in progress"
                 } else {
                     &now.phase
                 }
@@ -64,7 +61,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         ));
     }
     let question = format!(
-        "Make {} the primary at {} ({})? What was written after that is given up.",
+        "Make {} the primary at {} ({})? All later changes will be discarded.",
         now.node,
         now.reached_lsn,
         last_commit(&now)
@@ -76,7 +73,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     };
     ask(&session, &cluster, commit).await?;
     serve(globals, &session).await?;
-    eprintln!("a full backup of the restored cluster is ordered: see `pgctl backup schedule show`");
+    eprintln!("queued a full backup of the restored cluster: see `pgctl backup schedule show`");
     Ok(())
 }
 
@@ -96,18 +93,19 @@ async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Clus
     let mut lines = planned.lines.clone();
     lines.push(format!("target    {}", planned.target));
     lines.push(format!(
-        "node      {}: its data are set aside, and the other nodes rewound or copied anew afterwards",
+        "node      {}: its data directory is set aside; the other nodes are later rewound or reinitialized",
         member.name
     ));
     if args.preview {
-        lines.push(
-            "lost      everything written after the target, once it is committed; before that nothing"
-                .to_owned(),
-        );
+        lines
+            .push("lost      everything written after the target, but only when you run --commit".to_owned());
         return lines.iter().try_for_each(output::line);
     }
     lines.iter().for_each(|line| eprintln!("{line}"));
-    let question = format!("Stop {} and restore it on {}?", cluster.name, member.name);
+    let question = format!(
+        "Stop cluster \"{}\" and restore it on node \"{}\"?",
+        cluster.name, member.name
+    );
     confirm(&question, args.yes)?;
     let begin = RestoreClusterRequest {
         request: Session::request_id(),
@@ -123,7 +121,7 @@ fn primary(cluster: &Cluster) -> Result<&Member, Failure> {
         .members
         .iter()
         .find(|member| member.name == cluster.holder);
-    found.ok_or_else(|| Failure::usage("there is no primary: name the node that restores with --node"))
+    found.ok_or_else(|| Failure::usage("cluster has no primary: specify the node to restore with --node"))
 }
 
 fn order(act: &str) -> RestoreClusterRequest {
@@ -141,8 +139,8 @@ fn wire(args: &Args) -> Result<RestoreClusterTarget, Failure> {
             let text = args.to_time.as_deref().unwrap_or_default();
             if super::exact_time(text)? != ms * 1_000 {
                 return Err(Failure::usage(
-                    "a restore in place goes to a whole millisecond: leave the other digits out, or name the transaction with \
-                     --to-xid or its end with --to-lsn",
+                    "in-place restore supports only millisecond precision: omit the extra digits, or \
+                     specify the transaction with --to-xid or its end with --to-lsn",
                 ));
             }
             ("time", ms.to_string())
@@ -152,7 +150,8 @@ fn wire(args: &Args) -> Result<RestoreClusterTarget, Failure> {
         Target::Name(name) => ("name", name),
         Target::Latest => {
             return Err(Failure::usage(
-                "a restore in place needs a target: --to-time, --to-lsn, --to-xid, --to-name or --to-immediate",
+                "in-place restore requires a target: --to-time, --to-lsn, --to-xid, --to-name or \
+                 --to-immediate",
             ));
         }
     };
@@ -219,7 +218,7 @@ async fn ask_one(
     let timeout = if request.target.is_some() { LOOK } else { ANSWER };
     let answered = tokio::time::timeout(timeout, client.restore_cluster(request))
         .await
-        .map_err(|_| unreachable(format!("no answer within {} s", timeout.as_secs())))?;
+        .map_err(|_| unreachable(format!("request timed out after {} s", timeout.as_secs())))?;
     answered.map(tonic::Response::into_inner).map_err(|status| {
         Failure::of_agent(&status).unwrap_or_else(|| unreachable(status.message().to_owned()))
     })
@@ -259,7 +258,7 @@ async fn serve(globals: &Globals, session: &Session) -> Result<(), Failure> {
             return match globals.output {
                 Format::Json => output::json(&cluster),
                 Format::Table => output::line(format!(
-                    "{} serves on timeline {}",
+                    "{} is accepting writes on timeline {}",
                     cluster.holder, cluster.timeline
                 )),
             };
@@ -267,7 +266,8 @@ async fn serve(globals: &Globals, session: &Session) -> Result<(), Failure> {
         if begun.elapsed() > SERVES {
             return Err(Failure::refused(
                 "not-writable",
-                "the order was taken, and the cluster takes no writes yet: pgctl explain says what it waits for",
+                "request was accepted, but the cluster is not accepting writes yet: run `pgctl explain` \
+                 for the cause",
             ));
         }
         tokio::time::sleep(POLL).await;
@@ -287,7 +287,7 @@ fn show(format: Format, reply: &RestoreClusterReply) -> Result<(), Failure> {
     }
     let mut lines = Vec::new();
     if reply.phase.is_empty() {
-        lines.push("no restore of the cluster is under way".to_owned());
+        lines.push("no in-place restore is in progress".to_owned());
     } else {
         lines.push(format!(
             "{} on {} since {}",
@@ -305,10 +305,10 @@ fn show(format: Format, reply: &RestoreClusterReply) -> Result<(), Failure> {
         lines.push(format!("          {}", last_commit(reply)));
     }
     if !reply.trouble.is_empty() {
-        lines.push(format!("trouble   {}", reply.trouble));
+        lines.push(format!("error     {}", reply.trouble));
     }
     if !reply.last.is_empty() {
-        lines.push(format!("last one  {}", reply.last));
+        lines.push(format!("previous  {}", reply.last));
     }
     lines.push(format!("next      {}", reply.next));
     lines.iter().try_for_each(output::line)

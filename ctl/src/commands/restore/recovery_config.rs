@@ -31,7 +31,7 @@ pub(super) fn configure(
     for name in LEFT_OUT {
         match fs::remove_file(into.join(name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(format!("{name}: {error}"));
+                return Err(format!("could not remove file \"{name}\": {error}"));
             }
             _ => {}
         }
@@ -42,7 +42,8 @@ pub(super) fn configure(
     };
     let json = serde_json::to_vec_pretty(&order).map_err(|error| error.to_string())?;
     let write = |name: &str, content: &[u8]| {
-        fs::write(into.join(name), content).map_err(|error| format!("{name}: {error}"))
+        fs::write(into.join(name), content)
+            .map_err(|error| format!("could not write file \"{name}\": {error}"))
     };
     write(ORDER, &json)?;
     let auto = into.join("postgresql.auto.conf");

@@ -52,9 +52,19 @@ impl Scratch {
         let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
         let folder = below
             .canonicalize()
-            .map_err(|error| Failure::local(format!("{}: {error}", below.display())))?
+            .map_err(|error| {
+                Failure::local(format!(
+                    "could not access directory \"{}\": {error}",
+                    below.display()
+                ))
+            })?
             .join(format!("pgctl-scratch-{}", std::process::id()));
-        let failed = |error: std::io::Error| Failure::local(format!("{}: {error}", folder.display()));
+        let failed = |error: std::io::Error| {
+            Failure::local(format!(
+                "could not prepare directory \"{}\": {error}",
+                folder.display()
+            ))
+        };
         DirBuilder::new().mode(0o700).create(&folder).map_err(failed)?;
         let mut scratch = Scratch {
             folder: folder.clone(),
@@ -102,7 +112,9 @@ impl Scratch {
 
     async fn start(&mut self, data: &Path, file: File, account: Option<&Account>) -> Result<(), Failure> {
         let log = self.folder.join("log");
-        let failed = |error: std::io::Error| Failure::local(format!("{}: {error}", log.display()));
+        let failed = |error: std::io::Error| {
+            Failure::local(format!("could not open log file \"{}\": {error}", log.display()))
+        };
         let again = file.try_clone().map_err(failed)?;
         let program = self.program("postgres");
         let server = account
@@ -115,12 +127,12 @@ impl Scratch {
             .spawn();
         let server = server.map_err(|error| {
             Failure::local(format!(
-                "{}: {error}: say where the server's programs are with --bin-dir",
+                "could not run \"{}\": {error}; specify the PostgreSQL binaries with --bin-dir",
                 program.display()
             ))
         })?;
         self.server = Some(server);
-        eprintln!("the copy recovers");
+        eprintln!("waiting for the temporary server to finish recovery");
         while !self.is_recovered()? {
             tokio::time::sleep(POLL).await;
         }
@@ -133,7 +145,7 @@ impl Scratch {
             let log = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
             let said = telling_lines(&log, 8).join("\n");
             return Err(Failure::local(format!(
-                "the restored server ended ({status}):\n{said}"
+                "the restored server exited ({status}):\n{said}"
             )));
         }
         let mut question = Command::new(self.program("psql"));
@@ -144,9 +156,11 @@ impl Scratch {
             .arg(format!("--port={PORT}"))
             .args(["--command", "SELECT pg_is_in_recovery()"])
             .stdin(Stdio::null());
-        let answer = question
-            .output()
-            .map_err(|error| Failure::local(format!("psql: {error}: say where it is with --bin-dir")))?;
+        let answer = question.output().map_err(|error| {
+            Failure::local(format!(
+                "could not run psql: {error}; specify its directory with --bin-dir"
+            ))
+        })?;
         Ok(answer.status.success() && answer.stdout.starts_with(b"f"))
     }
 }
@@ -170,7 +184,10 @@ impl Drop for Scratch {
             }
         }
         if let Err(error) = fs::remove_dir_all(&self.folder) {
-            eprintln!("{} is left over: {error}: remove it", self.folder.display());
+            eprintln!(
+                "could not remove directory \"{}\": {error}; remove it manually",
+                self.folder.display()
+            );
         }
     }
 }

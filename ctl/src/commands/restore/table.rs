@@ -25,7 +25,7 @@ pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(),
         None => None,
     };
     let scratch = Scratch::restore(args, below).await?;
-    eprintln!("taking it out");
+    eprintln!("extracting data with pg_dump");
     let mut dump = Command::new(scratch.program("pg_dump"));
     dump.args(["--format=custom", "--no-password"])
         .arg(format!("--username={}", scratch.postgres.superuser()))
@@ -44,7 +44,7 @@ pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(),
             file.finish()?;
             path.display().to_string()
         }
-        (None, None) => return Err(Failure::usage("give --dbname or --dump")),
+        (None, None) => return Err(Failure::usage("either --dbname or --dump is required")),
     };
     match format {
         Format::Json => output::json(&Done {
@@ -52,8 +52,10 @@ pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(),
             tables,
             file,
         }),
-        Format::Table if file.is_empty() => output::line(format!("loaded what {database} had then")),
-        Format::Table => output::line(format!("load it with: pg_restore -d DATABASE {file}")),
+        Format::Table if file.is_empty() => {
+            output::line(format!("loaded the data recovered from database \"{database}\""))
+        }
+        Format::Table => output::line(format!("load the dump with: pg_restore -d DATABASE {file}")),
     }
 }
 
@@ -69,12 +71,13 @@ fn what(args: &Args) -> Result<(String, Vec<String>), Failure> {
             .filter(|(_, rest)| rest.contains('.'))
             .ok_or_else(|| {
                 Failure::usage(format!(
-                    "--table {table}: give DATABASE.SCHEMA.TABLE, or --database and SCHEMA.TABLE; names as SQL writes them"
+                    "invalid value for --table: {table}; use DATABASE.SCHEMA.TABLE, or SCHEMA.TABLE with \
+                     --database, and quote names as in SQL"
                 ))
             })?;
         if found.as_ref().is_some_and(|known| *known != database) {
             return Err(Failure::usage(
-                "tables of several databases: take them out one database after the other",
+                "cannot extract tables from several databases: run the command once per database",
             ));
         }
         found = Some(database);
@@ -82,7 +85,7 @@ fn what(args: &Args) -> Result<(String, Vec<String>), Failure> {
     }
     match found {
         Some(database) => Ok((database, tables)),
-        None => Err(Failure::usage("give --table or --database")),
+        None => Err(Failure::usage("either --table or --database is required")),
     }
 }
 
@@ -114,13 +117,14 @@ fn quoted(database: &str) -> String {
 }
 
 fn load(scratch: &Scratch, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {
-    let failed =
-        |program: &'static str| move |error: std::io::Error| Failure::local(format!("{program}: {error}"));
+    let failed = |program: &'static str| {
+        move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
+    };
     let mut dumping = dump.stdout(Stdio::piped()).spawn().map_err(failed("pg_dump"))?;
     let made = dumping
         .stdout
         .take()
-        .ok_or_else(|| Failure::local("pg_dump has no output"))?;
+        .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
     let mut load = Command::new(scratch.program("pg_restore"));
     load.args(["--exit-on-error", "--single-transaction", "--no-password"]);
     load.envs(scratch.postgres.default_role(&scratch.program("psql"), target));
@@ -138,9 +142,9 @@ fn succeeded(program: &str, ended: std::io::Result<std::process::ExitStatus>) ->
     match ended {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::local(format!(
-            "{program}: {status}: what it said stands above"
+            "{program} failed ({status}): see its output above"
         ))),
-        Err(error) => Err(Failure::local(format!("{program}: {error}"))),
+        Err(error) => Err(Failure::local(format!("could not run {program}: {error}"))),
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn place(args: &Args, planned: &Planned) -> Result<Vec<Placed>, Failu
         refused(
             "no-place",
             why,
-            "pgctl restore --preview shows the tablespaces of the backup",
+            "Run `pgctl restore --preview` to list the backup's tablespaces.",
         )
     })
 }
@@ -46,7 +46,8 @@ pub(super) fn below(folder: &Path, planned: &Planned) -> Result<Vec<Placed>, Fai
         .iter()
         .map(|space| Remap::of(&space.location, &folder.join(space.oid.to_string())))
         .collect();
-    repository::place(spaces, &remaps).map_err(|why| refused("no-place", why, "choose a shorter --scratch"))
+    repository::place(spaces, &remaps)
+        .map_err(|why| refused("no-place", why, "Choose a shorter path for --scratch."))
 }
 
 /// Before anything is written: nothing is in the way, and there is room on each file system.
@@ -59,7 +60,7 @@ pub(super) fn check(args: &Args, into: &Path, planned: &Planned, places: &[Place
         refused(
             "no-place",
             why,
-            "see pgctl restore --preview and --tablespace-map",
+            "Check the locations with `pgctl restore --preview`, and change them with --tablespace-map.",
         )
     })?;
     for room in rooms(Some(into), planned, places)? {
@@ -72,12 +73,12 @@ pub(super) fn check(args: &Args, into: &Path, planned: &Planned, places: &[Place
             return Err(refused(
                 "no-room",
                 format!(
-                    "the file system of {} has {} free, and {} are needed at least",
+                    "not enough disk space for {}: {} free, at least {} required",
                     places.join(", "),
                     bytes(room.free_bytes),
                     bytes(room.needed_bytes)
                 ),
-                "make room, or choose other directories with --into and --tablespace-map",
+                "Free disk space, or choose other directories with --into and --tablespace-map.",
             ));
         }
     }
@@ -96,10 +97,10 @@ pub(super) fn describe(places: &[Placed]) -> impl Iterator<Item = String> {
     places.iter().map(|place| {
         let to = match place.from == place.to {
             true => String::new(),
-            false => format!(" goes to {}", place.to.display()),
+            false => format!(", relocated to {}", place.to.display()),
         };
         format!(
-            "tablespace {} of {}, {}{to}",
+            "tablespace {} at {}, {}{to}",
             place.oid,
             place.from.display(),
             bytes(place.bytes)
@@ -115,7 +116,7 @@ pub(super) fn describe_rooms(rooms: &[Room]) -> impl Iterator<Item = String> {
             .map(|path| path.display().to_string())
             .collect();
         format!(
-            "room      {} needed at least, {} free: {}",
+            "space     at least {} required, {} free: {}",
             bytes(room.needed_bytes),
             bytes(room.free_bytes),
             places.join(", ")

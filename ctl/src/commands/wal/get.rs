@@ -17,9 +17,14 @@ pub async fn run(which: &Which, order: &Path, name: &str, path: &Path) -> Result
         Some(name) => name,
         None => return Err(Failure::Absent),
     };
-    let text = std::fs::read(order).map_err(|error| stop(format!("{}: {error}", order.display())))?;
-    let plan: RecoveryOrder =
-        serde_json::from_slice(&text).map_err(|error| stop(format!("{}: {error}", order.display())))?;
+    let text = std::fs::read(order).map_err(|error| {
+        stop(format!(
+            "could not read restore plan \"{}\": {error}",
+            order.display()
+        ))
+    })?;
+    let plan: RecoveryOrder = serde_json::from_slice(&text)
+        .map_err(|error| stop(format!("invalid restore plan \"{}\": {error}", order.display())))?;
     let data = order.parent().unwrap_or(Path::new("."));
     let begun = Instant::now();
     let mut pause = FIRST_PAUSE;
@@ -29,7 +34,9 @@ pub async fn run(which: &Which, order: &Path, name: &str, path: &Path) -> Result
             Ok(None) => return Err(Failure::Absent),
             Err(Trouble::Lasting(error)) => return Err(stop(error)),
             Err(Trouble::Passing(error)) if begun.elapsed() >= BUDGET => return Err(stop(error)),
-            Err(Trouble::Passing(error)) => eprintln!("pgctl: {error}; again in {pause:?}"),
+            Err(Trouble::Passing(error)) => {
+                eprintln!("pgctl: {error}; retrying in {}", agent_core::units::Span(pause))
+            }
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);
@@ -60,9 +67,9 @@ async fn fetch(
         Ok(fetched)
     };
     asked.await.map_err(|error: Error| match error {
-        Error::Missing { .. } | Error::Damaged { .. } | Error::Key { .. } => {
-            Trouble::Lasting(format!("{error}; by the restore's plan it must be there"))
-        }
+        Error::Missing { .. } | Error::Damaged { .. } | Error::Key { .. } => Trouble::Lasting(format!(
+            "could not fetch a file required by the restore plan: {error}"
+        )),
         error @ Error::Refused { .. } => Trouble::Lasting(error.to_string()),
         error => Trouble::Passing(error.to_string()),
     })
@@ -76,5 +83,5 @@ fn put(path: &Path, fetched: &Fetched) -> Result<(), String> {
     fetched
         .write_to(&unfinished)
         .and_then(|()| std::fs::rename(&unfinished, path))
-        .map_err(|error| format!("{}: {error}", path.display()))
+        .map_err(|error| format!("could not write file \"{}\": {error}", path.display()))
 }

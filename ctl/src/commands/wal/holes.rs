@@ -44,7 +44,10 @@ pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
         .await
         .map_err(refused)?;
     for note in &there.damaged_notes {
-        eprintln!("{note} is damaged: what it says was given up is not known (`pgctl backup verify`)");
+        eprintln!(
+            "record of discarded WAL \"{note}\" is damaged, so its segments are unknown: run `pgctl backup \
+         verify`"
+        );
     }
     let archived = archived(&there, &opened.backups().await?);
     match format {
@@ -63,7 +66,7 @@ pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
             let time = |ms: Option<i64>| or_dash(ms.and_then(|ms| u64::try_from(ms).ok()).map(utc));
             for hole in &archived.holes {
                 output::line(format!(
-                    "MISSING {} to {} ({} segments), archived before it: {}, after it: {}",
+                    "MISSING {} to {} ({} segments), previous segment archived: {}, next: {}",
                     hole.first,
                     hole.last,
                     hole.segments,
@@ -82,8 +85,8 @@ pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
         let missing: u64 = archived.holes.iter().map(|hole| hole.segments).sum();
         Err(Failure::Refused {
             id: "holes".to_owned(),
-            message: format!("{missing} segments are missing"),
-            next: "take a new backup (`pgctl backup create`): a restore cannot pass a hole".to_owned(),
+            message: format!("{missing} segments are missing from the WAL archive"),
+            next: "Recovery cannot cross a gap. Take a new backup with `pgctl backup create`.".to_owned(),
         })
     }
 }

@@ -26,7 +26,7 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         return Err(Failure::Unreachable { tried: silent });
     }
     for line in &silent {
-        eprintln!("no answer from {line}");
+        eprintln!("could not get the archiving status of {line}");
     }
     if globals.output == Format::Json {
         return output::json(&answers);
@@ -66,7 +66,7 @@ pub async fn ask(session: &Session, peer: &str) -> Result<ArchiveStatus, String>
     };
     match tokio::time::timeout(WITHIN, asked).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
-        Err(_) => Err("no answer in time".to_owned()),
+        Err(_) => Err("request timed out".to_owned()),
     }
 }
 
