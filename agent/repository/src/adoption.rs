@@ -21,7 +21,7 @@ pub async fn adopt(config: &RepositoryConfig, id: Option<&str>) -> Result<(Strin
     let store = Store::connect(config).await?;
     if let Some(marker) = read_marker(&store).await? {
         if id.is_some_and(|id| id != marker.id) {
-            let why = format!("it has the id {} already, and that never changes", marker.id);
+            let why = format!("cannot change the repository ID: the ID is already {}", marker.id);
             return Err(refused(&store, why));
         }
         return Ok((marker.id, false));
@@ -31,8 +31,9 @@ pub async fn adopt(config: &RepositoryConfig, id: Option<&str>) -> Result<(Strin
     }
     if !has_an_object(&store).await? {
         let why = format!(
-            "nothing of a repository lies there: mount what it is on. If what it held is lost for good, \
-             `pgctl repo adopt --lost --repository {}` begins it anew; one that was never used is begun by the first agent",
+            "no repository data found: check that its volume is mounted. If the data is permanently lost, \
+             reinitialize the repository with \"pgctl repo adopt --lost --repository {}\". The first agent \
+             initializes a new repository automatically.",
             config.name
         );
         return Err(refused(&store, why));
@@ -56,7 +57,8 @@ async fn begin_anew_in(store: &Store, lost: &[String]) -> Result<(String, bool),
     let Some(mut marker) = read_marker(store).await? else {
         if has_an_object(store).await? {
             let why = format!(
-                "it is not empty, so that it is not begun anew: `pgctl repo adopt --repository {}` takes it as it is",
+                "cannot reinitialize a repository that is not empty; to use its contents, run \"pgctl repo \
+                 adopt --repository {}\"",
                 store.name
             );
             return Err(refused(store, why));
@@ -77,7 +79,7 @@ async fn begin_anew_in(store: &Store, lost: &[String]) -> Result<(String, bool),
 
 async fn write(store: &Store, id: Option<String>, in_place_of: Vec<String>) -> Result<(String, bool), Error> {
     let id = id.or_else(random_name);
-    let id = id.ok_or_else(|| refused(store, "the system gives no random numbers"))?;
+    let id = id.ok_or_else(|| refused(store, "could not generate random bytes"))?;
     let marker = Marker {
         format: FORMAT,
         id: id.clone(),
@@ -88,7 +90,7 @@ async fn write(store: &Store, id: Option<String>, in_place_of: Vec<String>) -> R
         Some(there) if there.id == id => Ok((id, true)),
         _ => Err(refused(
             store,
-            "somebody else begins it at this moment: try again",
+            "another process is initializing the repository; try again",
         )),
     }
 }
@@ -100,7 +102,7 @@ fn json(store: &Store, marker: &Marker) -> Result<Bytes, Error> {
 
 fn check(store: &Store, id: &str) -> Result<(), Error> {
     if id.is_empty() || id.len() > 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        let why = format!("{id:?} is no id of a repository: those are hexadecimal");
+        let why = format!("invalid repository ID {id:?}: the ID must be hexadecimal");
         return Err(refused(store, why));
     }
     Ok(())
@@ -197,7 +199,7 @@ mod tests {
             .await
             .expect_err("it is not empty")
             .to_string();
-        assert!(why.contains("`pgctl repo adopt --repository near`"), "{why}");
+        assert!(why.contains("pgctl repo adopt --repository near"), "{why}");
         let adopted = adopt(&config, Some(repository.id())).await.expect("adopted");
         assert_eq!(adopted, (repository.id().to_owned(), true));
     }

@@ -8,6 +8,7 @@ use crate::repository::Repository;
 use crate::tablespaces;
 use crate::tar::{Entry, EntryKind, Visitor, Walker};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
+use agent_core::units::Size;
 use serde::Deserialize;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -183,14 +184,15 @@ impl BackupWriter {
         let swept = repository.exists(&line.sweep(id)).await?;
         if swept || (!entry.parts.is_empty() && !repository.exists(&line.part(id, 0)).await?) {
             return Ok(Some(
-                "it took so long that it was taken for given up, and deleted".to_owned(),
+                "the backup ran for so long that retention deleted it as abandoned".to_owned(),
             ));
         }
         if let Some(parent) = &self.facts.parent {
             let swept = repository.exists(&line.sweep(parent)).await?;
             if swept || !repository.exists(&line.backup(parent)).await? {
                 return Ok(Some(format!(
-                    "{parent}, which it is an increment of, was deleted meanwhile: take a full backup"
+                    "parent backup \"{parent}\" was deleted during this incremental backup; take a full \
+                     backup"
                 )));
             }
         }
@@ -256,7 +258,7 @@ impl BackupWriter {
 
     fn refused(&self, why: String) -> Error {
         Error::Refused {
-            name: format!("backup {}", self.facts.id),
+            name: format!("backup \"{}\"", self.facts.id),
             why,
         }
     }
@@ -310,7 +312,8 @@ impl Visitor for ManifestCatcher {
             if self.manifest.len() + piece.len() > CONTENT_MAX {
                 // It is kept as one object. PostgreSQL writes some 170 bytes for each file.
                 return Err(format!(
-                    "its manifest is longer than {CONTENT_MAX} bytes: the server has too many files (tables, partitions, indexes)"
+                    "backup manifest exceeds {}: the server has too many files (tables, partitions, indexes)",
+                    Size(CONTENT_MAX as u64)
                 ));
             }
             self.manifest.extend_from_slice(piece);
@@ -348,14 +351,14 @@ impl ManifestCatcher {
             end: Lsn,
         }
         if self.manifest.is_empty() {
-            return Err("the archive has no backup_manifest: PostgreSQL 13 or newer is needed".to_owned());
+            return Err("tar archive has no backup_manifest: PostgreSQL 13 or later is required".to_owned());
         }
         let manifest: Manifest = serde_json::from_slice(&self.manifest)
-            .map_err(|error| format!("its backup_manifest cannot be read: {error}"))?;
+            .map_err(|error| format!("could not parse backup_manifest: {error}"))?;
         let newest = manifest.ranges.iter().max_by_key(|range| range.timeline);
         let oldest = manifest.ranges.iter().min_by_key(|range| range.timeline);
         let (Some(newest), Some(oldest)) = (newest, oldest) else {
-            return Err("its backup_manifest names no WAL".to_owned());
+            return Err("backup_manifest contains no WAL range".to_owned());
         };
         let range = WalRange {
             timeline: TimelineId(newest.timeline),

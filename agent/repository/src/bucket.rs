@@ -85,7 +85,7 @@ impl S3 {
         named("s3.bucket", "a bucket", &self.bucket)?;
         url("s3.endpoint", self.endpoint.as_deref())?;
         if self.access_key_id.is_some() != self.secret_access_key.is_some() {
-            return Err("give both of s3.access_key_id and s3.secret_access_key, or neither".to_owned());
+            return Err("set both s3.access_key_id and s3.secret_access_key, or neither".to_owned());
         }
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Gcs {
         named("gcs.bucket", "a bucket", &self.bucket)?;
         url("gcs.endpoint", self.endpoint.as_deref())?;
         if self.anonymous && self.service_account_file.is_some() {
-            return Err("give at most one of gcs.service_account_file and gcs.anonymous".to_owned());
+            return Err("set at most one of gcs.service_account_file and gcs.anonymous".to_owned());
         }
         Ok(())
     }

@@ -108,7 +108,7 @@ pub async fn manifest_of(repository: &Repository, backup: &Catalogue) -> Result<
     let key = line.manifest(&backup.id);
     let (header, manifest) = repository.read(&key).await?;
     if header.hash != backup.manifest_hash {
-        return Err(repository.damaged(&key, "it is not the manifest that the catalogue names"));
+        return Err(repository.damaged(&key, "manifest does not match the backup metadata"));
     }
     Ok(manifest)
 }

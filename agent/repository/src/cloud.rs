@@ -22,7 +22,9 @@ pub(crate) fn connect(place: Place<'_>, within: Duration) -> Result<Arc<dyn Obje
         Place::Azure(azure) => microsoft(azure, within),
         #[allow(unreachable_patterns, reason = "each of them can be left out of a build")]
         _ => Err(
-            "this program was built without this kind of store (features of the crate repository)".to_owned(),
+            "this build does not support the storage type; rebuild with the \"s3\", \"gcs\" or \"azure\" \
+             feature of the \"repository\" crate"
+                .to_owned(),
         ),
     }
 }
@@ -79,8 +81,12 @@ fn microsoft(azure: &crate::bucket::Azure, within: Duration) -> Result<Arc<dyn O
         builder = builder.with_endpoint(endpoint.clone());
     }
     if let Some(file) = &azure.access_key_file {
-        let key = std::fs::read_to_string(file)
-            .map_err(|error| format!("azure.access_key_file {} cannot be read: {error}", file.display()))?;
+        let key = std::fs::read_to_string(file).map_err(|error| {
+            format!(
+                "could not read azure.access_key_file \"{}\": {error}",
+                file.display()
+            )
+        })?;
         builder = builder.with_access_key(key.trim());
     }
     let store = builder.build().map_err(|error| error.to_string())?;

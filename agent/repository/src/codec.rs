@@ -80,7 +80,7 @@ impl Codec {
         };
         if content.len() != bytes {
             return Err(std::io::Error::other(format!(
-                "it has {} bytes, {bytes} were written",
+                "decompressed size is {} bytes, expected {bytes}",
                 content.len()
             )));
         }

@@ -93,7 +93,7 @@ impl RepositoryConfig {
         ];
         match given.into_iter().flatten().collect::<Vec<_>>().as_slice() {
             [one] => Ok(*one),
-            _ => Err("give exactly one of path, s3, gcs and azure".to_owned()),
+            _ => Err("set exactly one of path, s3, gcs and azure".to_owned()),
         }
     }
 
@@ -104,7 +104,10 @@ impl RepositoryConfig {
     pub fn check(&self) -> Result<(), String> {
         let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' || c == '-';
         if !(1..=40).contains(&self.name.len()) || !self.name.chars().all(plain) {
-            return Err(format!("name = {:?} must be 1 to 40 of a-z 0-9 _ -", self.name));
+            return Err(format!(
+                "name = {:?} must be 1 to 40 characters from a-z, 0-9, \"_\" and \"-\"",
+                self.name
+            ));
         }
         match self.place()? {
             Place::Directory(path) => {
@@ -118,7 +121,7 @@ impl RepositoryConfig {
         }
         if !(1..=19).contains(&self.compression_level) {
             return Err(format!(
-                "compression_level = {} must be 1 to 19",
+                "compression_level = {} must be between 1 and 19",
                 self.compression_level
             ));
         }
@@ -128,7 +131,7 @@ impl RepositoryConfig {
             !self.key_command.is_empty(),
         ];
         if sources.iter().filter(|given| **given).count() > 1 {
-            return Err("give at most one of key_file, key_variable and key_command".to_owned());
+            return Err("set at most one of key_file, key_variable and key_command".to_owned());
         }
         if let Some(retention) = &self.retention {
             retention.check()?;

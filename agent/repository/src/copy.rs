@@ -57,8 +57,8 @@ pub async fn copy(
 ) -> Result<Copied, Error> {
     if from.id() == to.id() {
         return Err(Error::Refused {
-            name: format!("a copy from {} to {}", from.name(), to.name()),
-            why: "they are the same repository".to_owned(),
+            name: format!("cannot copy from \"{}\" to \"{}\"", from.name(), to.name()),
+            why: "source and destination are the same repository".to_owned(),
         });
     }
     let source = from.list(&line.to_string()).await?;
@@ -273,7 +273,7 @@ impl Way<'_> {
         }
         let (header, content) = self.from.read(key).await?;
         if expected.is_some_and(|expected| header.hash != expected) {
-            return Err(self.from.damaged(key, "it is not what its backup names"));
+            return Err(self.from.damaged(key, "hash does not match the backup metadata"));
         }
         let writer = match header.kind {
             // They are readable everywhere.
@@ -296,7 +296,7 @@ impl Way<'_> {
             Ok(there) if there.hash == hash => Ok(()),
             Ok(_) => {
                 let why = format!(
-                    "it has other content than in {}: find out which one is right",
+                    "content differs from repository \"{}\"; determine which copy is correct",
                     self.from.name()
                 );
                 Err(self.to.damaged(key, why))
@@ -367,7 +367,7 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
             && !way.there.contains(&line.backup(parent))
             && !self.copied.backups.contains(parent)
         {
-            let why = format!("it is an increment of {parent}, which is not there");
+            let why = format!("parent backup \"{parent}\" is missing");
             self.copied.leave_out(&key, why);
             return Ok(());
         }
@@ -399,7 +399,7 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
         } else {
             self.copied.leave_out(
                 &key,
-                "retention deletes what is left of an earlier copy: repeat it",
+                "retention is deleting the remains of an earlier copy; repeat the copy",
             );
         }
         Ok(())

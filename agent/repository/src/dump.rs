@@ -132,7 +132,7 @@ impl DumpWriter {
         self.dump.ended_ms = ended_ms;
         self.dump.hash = self.hasher.finalize().to_hex().to_string();
         let json = serde_json::to_vec_pretty(&self.dump).map_err(|error| Error::Refused {
-            name: format!("dump {}", self.dump.id),
+            name: format!("dump \"{}\"", self.dump.id),
             why: error.to_string(),
         })?;
         let key = self.line.dump(&self.dump.id);
@@ -272,20 +272,20 @@ pub async fn read_dump(
         let key = line.dump_part(&dump.id, number);
         let (header, content) = repository.read(&key).await?;
         if header.hash != part.hash {
-            return Err(repository.damaged(&key, "it is not the part that the dump names"));
+            return Err(repository.damaged(&key, "part does not match the dump metadata"));
         }
         hasher.update(&content);
         content
             .chunks(WRITE_MAX)
             .try_for_each(&mut take)
             .map_err(|source| Error::File {
-                action: "pass on",
-                path: format!("dump {}", dump.id),
+                action: "write",
+                path: format!("dump \"{}\"", dump.id),
                 source,
             })?;
     }
     if hasher.finalize().to_hex().as_str() != dump.hash {
-        return Err(repository.damaged(&line.dump(&dump.id), "the parts do not match its hash"));
+        return Err(repository.damaged(&line.dump(&dump.id), "parts do not match the hash of the dump"));
     }
     Ok(())
 }

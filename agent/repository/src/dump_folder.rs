@@ -38,7 +38,7 @@ pub async fn write_folder(
         if !facts.is_file() || name.is_empty() || name.len() >= 100 {
             return Err(Error::Refused {
                 name: path.display().to_string(),
-                why: "pg_dump's directory format has no such file".to_owned(),
+                why: "unexpected file in a directory-format dump".to_owned(),
             });
         }
         writer.write(&header(name, facts.len())).await?;
@@ -48,7 +48,7 @@ pub async fn write_folder(
             if length == 0 || length as u64 > left {
                 return Err(Error::Refused {
                     name: path.display().to_string(),
-                    why: "it changes while it is read".to_owned(),
+                    why: "file changed while being read".to_owned(),
                 });
             }
             writer.write(&piece[..length]).await?;
@@ -73,7 +73,7 @@ pub async fn read_folder(repository: &Repository, dump: &Dump, into: &Path) -> R
     })
     .await?;
     walker.finish().map_err(|why| Error::Refused {
-        name: format!("dump {}", dump.id),
+        name: format!("dump \"{}\"", dump.id),
         why,
     })
 }
@@ -95,7 +95,7 @@ impl Files {
 impl Visitor for Files {
     fn begin(&mut self, entry: &Entry) -> Result<(), String> {
         if entry.kind != EntryKind::File || entry.path.contains('/') {
-            return Err(format!("{}: no file of a dump", entry.path));
+            return Err(format!("unexpected entry \"{}\" in dump", entry.path));
         }
         let path = self.into.join(&entry.path);
         let file = OpenOptions::new()
@@ -112,7 +112,7 @@ impl Visitor for Files {
             Some(file) => file
                 .write_all(piece)
                 .map_err(|error| format!("{}: {error}", entry.path)),
-            None => Err(format!("{}: it was not begun", entry.path)),
+            None => Err(format!("file \"{}\" is not open", entry.path)),
         }
     }
 

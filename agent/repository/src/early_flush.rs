@@ -51,7 +51,7 @@ impl EarlyFlush {
         drop(self.files);
         self.thread
             .join()
-            .unwrap_or_else(|_| Err(io::Error::other("the thread that flushes has ended")))
+            .unwrap_or_else(|_| Err(io::Error::other("flush thread exited unexpectedly")))
     }
 }
 

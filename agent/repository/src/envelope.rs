@@ -5,6 +5,7 @@
 
 use crate::cipher::{self, Secret};
 use crate::codec::Codec;
+use agent_core::units::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -108,8 +109,8 @@ pub(crate) fn seal(
     let payload = packing
         .codec
         .compress(content, packing.level)
-        .map_err(|error| format!("it cannot be compressed: {error}"))?;
-    let no_random = || "the system gives no random numbers".to_owned();
+        .map_err(|error| format!("could not compress object: {error}"))?;
+    let no_random = || "could not generate random bytes".to_owned();
     let (cipher, stored) = match &packing.key {
         None => (None, payload.len()),
         Some((key, _)) => {
@@ -134,11 +135,11 @@ pub(crate) fn seal(
     let json = serde_json::to_string(&header).map_err(|error| error.to_string())?;
     let line = format!("{MAGIC}{:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
     if line.len() > HEADER_MAX {
-        return Err(format!("its header would be {} bytes long", line.len()));
+        return Err(format!("object header is too long ({})", Size(line.len() as u64)));
     }
     let payload = match (&packing.key, &header.cipher) {
         (Some((_, key)), Some(cipher)) => {
-            cipher::seal(key, &cipher.salt, line.as_bytes(), &payload).ok_or("it cannot be encrypted")?
+            cipher::seal(key, &cipher.salt, line.as_bytes(), &payload).ok_or("could not encrypt object")?
         }
         _ => payload,
     };
@@ -151,16 +152,17 @@ pub(crate) fn header(object: &[u8]) -> Result<(Header, usize), String> {
         .iter()
         .take(HEADER_MAX)
         .position(|byte| *byte == b'\n')
-        .ok_or("it has no header")?;
-    let line = std::str::from_utf8(&object[..end]).map_err(|_| "its header is no text")?;
+        .ok_or("object header is missing")?;
+    let line = std::str::from_utf8(&object[..end]).map_err(|_| "object header is not valid UTF-8")?;
     let rest = line
         .strip_prefix(MAGIC)
-        .ok_or("it is no object of this format, or one of a newer version")?;
-    let (sum, json) = rest.split_once(' ').ok_or("its header is cut off")?;
+        .ok_or("unrecognized object format, possibly from a newer pgctl version")?;
+    let (sum, json) = rest.split_once(' ').ok_or("object header is truncated")?;
     if u32::from_str_radix(sum, 16) != Ok(crc32c::crc32c(json.as_bytes())) {
-        return Err("its header does not match its checksum".to_owned());
+        return Err("incorrect checksum in object header".to_owned());
     }
-    let header: Header = serde_json::from_str(json).map_err(|error| format!("its header: {error}"))?;
+    let header: Header =
+        serde_json::from_str(json).map_err(|error| format!("invalid object header: {error}"))?;
     Ok((header, end + 1))
 }
 
@@ -170,7 +172,7 @@ pub(crate) fn open(object: &[u8], key: Option<&Secret>) -> Result<(Header, Vec<u
     let payload = &object[start..];
     if payload.len() as u64 != header.stored {
         return Err(format!(
-            "{} bytes follow its header, {} were written",
+            "payload size is {} bytes, expected {}",
             payload.len(),
             header.stored
         ));
@@ -178,22 +180,22 @@ pub(crate) fn open(object: &[u8], key: Option<&Secret>) -> Result<(Header, Vec<u
     let bytes = usize::try_from(header.bytes)
         .ok()
         .filter(|bytes| *bytes <= CONTENT_MAX)
-        .ok_or("it claims to be too large")?;
+        .ok_or("size in object header exceeds the maximum")?;
     let opened = match &header.cipher {
         None => None,
         Some(cipher) => {
-            let key = key.ok_or("its key is missing")?;
+            let key = key.ok_or("data key is missing")?;
             let opened = cipher::open(key, &cipher.salt, &object[..start], payload);
-            Some(opened.ok_or("it does not decrypt")?)
+            Some(opened.ok_or("could not decrypt object")?)
         }
     };
     let payload = opened.as_deref().unwrap_or(payload);
     let content = header
         .codec
         .decompress(payload, bytes)
-        .map_err(|error| format!("it does not decompress: {error}"))?;
+        .map_err(|error| format!("could not decompress object: {error}"))?;
     if hash(&content) != header.hash {
-        return Err("its content does not match its hash".to_owned());
+        return Err("content does not match its hash".to_owned());
     }
     Ok((header, content))
 }

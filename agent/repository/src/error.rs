@@ -1,5 +1,6 @@
 //! What can go wrong with a repository, and what to do about it.
 
+use agent_core::units::Span;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use std::time::Duration;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store did not do it.
-    #[error("repository {repository}: could not {action} {key}: {source}")]
+    #[error("repository \"{repository}\": could not {action} \"{key}\": {source}")]
     Store {
         repository: String,
         action: &'static str,
@@ -16,7 +17,8 @@ pub enum Error {
     },
     /// The store did not answer.
     #[error(
-        "repository {repository}: no answer within {after:?} to: {action} {key}; is the store reachable?"
+        "repository \"{repository}\": could not {action} \"{key}\": timed out after {}; check that the \
+         storage is reachable", Span(*.after)
     )]
     Late {
         repository: String,
@@ -26,8 +28,8 @@ pub enum Error {
     },
     /// Earlier calls into a directory have not come back, so this one was not made.
     #[error(
-        "repository {repository}: its file system hangs ({calls} calls have not come back), so this is not tried: {action} \
-         {key}; is the server of the mount reachable?"
+        "repository \"{repository}\": could not {action} \"{key}\": file system is not responding ({calls} \
+         earlier calls are blocked); check that the file server is reachable"
     )]
     Hangs {
         repository: String,
@@ -36,14 +38,15 @@ pub enum Error {
         calls: usize,
     },
     /// The object is not there, and the store is the right one.
-    #[error("repository {repository}: {key} is not there")]
+    #[error("repository \"{repository}\": object \"{key}\" does not exist")]
     Missing { repository: String, key: String },
     /// The store answers, and is not the repository that it should be.
-    #[error("repository {repository}: {why}")]
+    #[error("repository \"{repository}\": {why}")]
     NotThisOne { repository: String, why: String },
     /// An object is not what was written.
     #[error(
-        "repository {repository}: {key} is damaged: {why}; fetch it from another repository, or take a new backup"
+        "repository \"{repository}\": object \"{key}\" is damaged: {why}; fetch it from another repository, \
+         or take a new backup"
     )]
     Damaged {
         repository: String,
@@ -52,8 +55,9 @@ pub enum Error {
     },
     /// Another content is there under the same name.
     #[error(
-        "repository {repository}: {key} is there with other content ({hashes}); nothing was overwritten, \
-         ours is kept as {quarantine}. Two servers wrote the same WAL: find out which one is right before anything else"
+        "repository \"{repository}\": object \"{key}\" already exists with different content ({hashes}). \
+         Nothing was overwritten; this node's file is saved as \"{quarantine}\". Two servers wrote the same \
+         WAL file. Determine which copy is correct before doing anything else."
     )]
     Different {
         repository: String,
@@ -63,13 +67,13 @@ pub enum Error {
         quarantine: String,
     },
     /// A file is not what its name says.
-    #[error("{name} is refused: {why}")]
+    #[error("{name}: {why}")]
     Refused { name: String, why: String },
     /// The configuration makes no sense.
-    #[error("repository {repository}: {why}")]
+    #[error("repository \"{repository}\": {why}")]
     Config { repository: String, why: String },
     /// A key to encrypt with or to read with is not to be had.
-    #[error("repository {repository}: {why}")]
+    #[error("repository \"{repository}\": {why}")]
     Key { repository: String, why: String },
     /// A file on this machine.
     #[error("could not {action} {path}: {source}")]

@@ -7,6 +7,7 @@ use crate::layout::Line;
 use crate::plan::{Plan, Target};
 use crate::repository::Repository;
 use crate::timestamp;
+use agent_core::units::Size;
 use serde::{Deserialize, Serialize};
 
 /// How fast a drill was, of what it has left in the repository. It runs with little memory at the lowest priority, so a restore is
@@ -135,14 +136,13 @@ impl Forecast {
 
     fn takes(&self) -> String {
         let Some(times) = &self.times else {
-            return "takes     nobody has measured it: no drill has succeeded yet (`pgctl backup drill`)"
-                .to_owned();
+            return "duration  unknown: no drill has succeeded yet (run \"pgctl backup drill\")".to_owned();
         };
         format!(
-            "takes     about {}: {} for {} MiB, {} to replay {} segments, at the pace of drill {} on {}",
+            "duration  about {}: {} to restore {}, {} to replay {} segments, based on drill {} on {}",
             duration(times.restore_ms + times.recovery_ms),
             duration(times.restore_ms),
-            self.bytes >> 20,
+            Size(self.bytes),
             duration(times.recovery_ms),
             self.segments,
             times.drill,
@@ -152,18 +152,18 @@ impl Forecast {
 
     fn without(&self) -> String {
         if self.is_latest {
-            return "without   what was not archived".to_owned();
+            return "excludes  WAL that was not archived".to_owned();
         }
         let mut line = match self.until_ms {
-            Some(ms) => format!("without   what was committed after {}", timestamp::show(ms)),
-            None => "without   what was committed after the target".to_owned(),
+            Some(ms) => format!("excludes  transactions committed after {}", timestamp::show(ms)),
+            None => "excludes  transactions committed after the target".to_owned(),
         };
         let so_long = self.archived_until_ms.zip(self.until_ms);
         if let Some(ms) = so_long.and_then(|(last, first)| u64::try_from(last - first).ok()) {
             line.push_str(&format!(": {}", duration(ms)));
         }
         line.push_str(&format!(
-            ", {} segments at most that are archived, and what is not archived",
+            ", up to {} archived segments, and all unarchived WAL",
             self.segments_left_out
         ));
         line
@@ -294,12 +294,15 @@ mod tests {
         let lines = forecast.lines();
         assert_eq!(
             lines[0],
-            "takes     about 1 min: 1 min for 600 MiB, 1 s to replay 1 segments, at the pace of drill d1 on n2"
+            format!(
+                "duration  about 1 min: 1 min to restore {}, 1 s to replay 1 segments, based on drill d1 on n2",
+                Size(600 << 20)
+            )
         );
         assert_eq!(
             lines[1],
-            "without   what was committed after 1970-01-01 00:02:00.000+00: 8 min, 8 segments at most that are archived, \
-             and what is not archived"
+            "excludes  transactions committed after 1970-01-01 00:02:00.000+00: 8 min, up to 8 archived \
+             segments, and all unarchived WAL"
         );
         // A drill that had nothing to replay says nothing of that.
         let pace = pace_of(10, 1, 0, 0);

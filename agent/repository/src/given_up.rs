@@ -109,10 +109,7 @@ mod tests {
             let known = there.was_given_up(agent_core::pg::TimelineId(1), 3);
             (holes[0].given_up.clone().unwrap_or_default(), known)
         };
-        assert_eq!(
-            why().await,
-            ("n1 has given it up: too much waited".to_owned(), true)
-        );
+        assert_eq!(why().await, ("discarded by n1: too much waited".to_owned(), true));
         let listed = repository.list(&line.given_up()).await.expect("lists");
         repository
             .store
@@ -121,7 +118,7 @@ mod tests {
             .expect("is damaged");
         let (said, known) = why().await;
         assert!(
-            said.contains("perhaps") && said.contains(&listed[0].key),
+            said.contains("possibly discarded") && said.contains(&listed[0].key),
             "{said}"
         );
         assert!(!known, "verifying goes on asking for it");

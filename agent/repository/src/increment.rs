@@ -51,7 +51,7 @@ impl Increment {
             .truncate(false)
             .mode(mode)
             .open(path)
-            .map_err(|error| format!("could not open {}: {error}", path.display()))?;
+            .map_err(|error| format!("could not open file \"{}\": {error}", path.display()))?;
         Ok(Increment {
             file,
             header: Vec::new(),
@@ -81,7 +81,7 @@ impl Increment {
         let count = word(&self.header, 1) as usize;
         let pages: Vec<u32> = (0..count).map(|at| word(&self.header, 3 + at)).collect();
         if pages.iter().any(|page| *page >= PAGES_MAX) || !pages.is_sorted_by(|a, b| a < b) {
-            return Err("it names pages that no file has".to_owned());
+            return Err("incremental file has an invalid block list".to_owned());
         }
         let highest = pages.last().map_or(0, |page| page + 1);
         self.plan = Some(Plan {
@@ -96,7 +96,10 @@ impl Increment {
         let Some(plan) = &mut self.plan else { return Ok(()) };
         while !piece.is_empty() {
             let index = usize::try_from(plan.done / PAGE).unwrap_or(usize::MAX);
-            let page = plan.pages.get(index).ok_or("it has more pages than it names")?;
+            let page = plan
+                .pages
+                .get(index)
+                .ok_or("incremental file has more blocks than its header lists")?;
             let within = plan.done % PAGE;
             let left = usize::try_from(PAGE - within).unwrap_or(0);
             let (now, rest) = piece.split_at(piece.len().min(left));
@@ -113,9 +116,9 @@ impl Increment {
 
     /// All of it was taken.
     pub(crate) fn finish(self) -> Result<(), String> {
-        let plan = self.plan.ok_or("it ends in its header")?;
+        let plan = self.plan.ok_or("incremental file header is truncated")?;
         if plan.done != plan.pages.len() as u64 * PAGE {
-            return Err("it has fewer pages than it names".to_owned());
+            return Err("incremental file has fewer blocks than its header lists".to_owned());
         }
         // Truncated, or longer by pages that were never written.
         self.file
@@ -130,11 +133,11 @@ fn header_bytes(header: &[u8]) -> Result<usize, String> {
         return Ok(12);
     }
     if word(header, 0) != MAGIC {
-        return Err("it is no increment of a file".to_owned());
+        return Err("incremental file has an invalid magic number".to_owned());
     }
     let (count, length) = (word(header, 1), word(header, 2));
     if count > PAGES_MAX || length > PAGES_MAX {
-        return Err("it names pages that no file has".to_owned());
+        return Err("incremental file has an invalid block list".to_owned());
     }
     let bytes = 12 + 4 * count as usize;
     // Before pages it is filled up to a whole one.
@@ -161,7 +164,7 @@ pub(crate) fn is_of(into: &Path, before: &Catalogue) -> Result<(), String> {
     if from != Some(before.start) {
         let from = from.map_or("none".to_owned(), |from| from.to_string());
         return Err(format!(
-            "it is an increment of a backup that began at {from}, and {} began at {}",
+            "incremental backup requires a parent with start LSN {from}, but backup \"{}\" starts at {}",
             before.id, before.start
         ));
     }
@@ -218,7 +221,7 @@ pub(crate) fn make_whole(into: &Path, changed: &BTreeSet<String>) -> Result<(), 
             file.insert("Checksum".to_owned(), sum.into());
         }
     }
-    let written = written(&manifest).ok_or_else(|| format!("{MANIFEST} is none"))?;
+    let written = written(&manifest).ok_or_else(|| format!("{MANIFEST} is invalid"))?;
     fs::write(&path, written).map_err(|error| format!("{MANIFEST}: {error}"))
 }
 

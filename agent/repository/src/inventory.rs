@@ -131,7 +131,7 @@ pub async fn inventory(repository: &Repository, line: &Line) -> Result<Inventory
     }
     let segment_bytes = segment_bytes(repository, &samples).await?;
     if !segment_bytes.is_power_of_two() || !(1 << 20..=1 << 30).contains(&segment_bytes) {
-        let why = format!("it says that segments have {segment_bytes} bytes");
+        let why = format!("invalid WAL segment size: {segment_bytes} bytes");
         return Err(repository.damaged(&line.wal(), why));
     }
     let mut found = Inventory {
@@ -153,7 +153,7 @@ pub async fn inventory(repository: &Repository, line: &Line) -> Result<Inventory
             let fetched = repository.get_wal(line, WalName::History(timeline)).await?;
             let text = String::from_utf8_lossy(&fetched.content);
             let history = TimelineHistory::parse(timeline, &text)
-                .ok_or_else(|| repository.damaged(&listed.key, "it is no timeline history"))?;
+                .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
             found.histories.insert(timeline, history);
         }
     }
@@ -354,13 +354,13 @@ impl Inventory {
             segment.is_some_and(|segment| span.contains(segment.timeline, segment.number(bytes)))
         };
         let one = self.given_up.iter().find(|one| one.segments.iter().any(named))?;
-        Some(format!("{} has given it up: {}", one.node, one.why))
+        Some(format!("discarded by {}: {}", one.node, one.why))
     }
 
     fn perhaps_given_up(&self) -> Option<String> {
         let note = self.damaged_notes.first()?;
         Some(format!(
-            "perhaps given up: {note}, which said what was, is damaged"
+            "possibly discarded: the record of discarded WAL \"{note}\" is damaged"
         ))
     }
 

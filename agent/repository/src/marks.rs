@@ -82,10 +82,10 @@ pub(crate) async fn drills(repository: &Repository, line: &Line) -> Result<Vec<(
 /// There is no such finished backup, it is being deleted already, or the pin could not be written.
 pub async fn pin(repository: &Repository, line: &Line, pin: &Pin) -> Result<(), Error> {
     let refused = |why: &str| Error::Refused {
-        name: format!("pin of backup {}", pin.backup),
+        name: format!("could not pin backup \"{}\"", pin.backup),
         why: why.to_owned(),
     };
-    let gone = || refused("it is being deleted, or is not there: see `pgctl backup list`");
+    let gone = || refused("the backup is being deleted or does not exist; see \"pgctl backup list\"");
     let there = async || match repository.header(&line.backup(&pin.backup)).await {
         Ok(_) => Ok(true),
         Err(error) if error.is_missing() => Ok(false),
@@ -125,7 +125,7 @@ pub async fn unpin(repository: &Repository, line: &Line, backup: &str, hold: boo
 
 pub(crate) fn name(repository: &Repository) -> Result<String, Error> {
     random_name().ok_or_else(|| Error::Refused {
-        name: format!("repository {}", repository.name()),
-        why: "the system gives no random numbers".to_owned(),
+        name: format!("repository \"{}\"", repository.name()),
+        why: "could not generate random bytes".to_owned(),
     })
 }

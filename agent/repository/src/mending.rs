@@ -99,12 +99,12 @@ impl Repository {
         }
         // What was read once may have been damaged on the way.
         if self.store.get(key).await?.as_ref() != Some(&damaged) {
-            return Err(self.damaged(key, "it changes while it is looked at"));
+            return Err(self.damaged(key, "object changed during the repair"));
         }
         let bytes = self.replace_by(key, file, source).await?;
         let (header, _) = self.read(key).await?;
         if header.hash != file.hash() {
-            return Err(self.damaged(key, "what was put in its place is not there"));
+            return Err(self.damaged(key, "replacement object was not stored"));
         }
         Ok(Mending::Done(Stored::Mended(bytes)))
     }

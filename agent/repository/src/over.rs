@@ -79,7 +79,9 @@ fn read_up_to(file: &mut File, into: &mut [u8]) -> io::Result<usize> {
 pub(crate) fn prepare(into: &Path, system_id: SystemId) -> Result<(), String> {
     let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     if let Some(pid) = user_of(into) {
-        return Err(format!("process {pid} works in it: stop the server first"));
+        return Err(format!(
+            "directory is in use by process {pid}; stop the server first"
+        ));
     }
     no_links(into)?;
     let (control, mark) = (into.join(CONTROL_FILE), into.join(MARK));
@@ -97,11 +99,14 @@ pub(crate) fn prepare(into: &Path, system_id: SystemId) -> Result<(), String> {
         Some(found) if found == system_id => {}
         Some(found) => {
             return Err(format!(
-                "it is a data directory of the system {found}, and the backup is of {system_id}: restore into an empty one"
+                "data directory has system identifier {found}, but the backup has {system_id}; restore into \
+                 an empty directory"
             ));
         }
         None => {
-            return Err("it is neither empty nor a data directory: restore into an empty one".to_owned());
+            return Err(
+                "directory is neither empty nor a data directory; restore into an empty directory".to_owned(),
+            );
         }
     }
     let mut file = File::create(&mark).map_err(|error| failed(&mark, error))?;
@@ -116,7 +121,7 @@ pub(crate) fn prepare(into: &Path, system_id: SystemId) -> Result<(), String> {
 /// Everything is in place but the control file: it comes once all of it is on the disk, so that a power cut leaves no
 /// server that starts with less.
 pub(crate) fn finish(into: &Path, places: &[Placed]) -> Result<(), String> {
-    let flushed = |path: &Path| format!("flushing {}", path.display());
+    let flushed = |path: &Path| format!("could not flush \"{}\"", path.display());
     // A tablespace may be on a file system of its own; one that has nothing to write is flushed at once.
     for place in std::iter::once(into).chain(places.iter().map(|place| place.to.as_path())) {
         File::open(place)
@@ -151,8 +156,8 @@ fn no_links(folder: &Path) -> Result<(), String> {
         let kind = entry.file_type().map_err(failed)?;
         if kind.is_symlink() {
             return Err(format!(
-                "{} is a link: tablespaces, and WAL on a volume of its own, are not restored over; restore into an empty \
-                 directory",
+                "\"{}\" is a symbolic link: delta restore does not support tablespaces or a separate WAL \
+                 volume; restore into an empty directory",
                 entry.path().display()
             ));
         }
@@ -207,7 +212,7 @@ mod tests {
         let refused = |what: &str| prepare(&into, SystemId(7)).expect_err(what);
         assert!(refused("nobody's").contains("neither empty"));
         control(8).expect("written");
-        assert!(refused("another system's").contains("system 8"));
+        assert!(refused("another system's").contains("system identifier 8"));
         control(7).expect("written");
         let mut user = std::process::Command::new("sleep")
             .arg("600")
@@ -223,7 +228,7 @@ mod tests {
         user.kill().expect("ended");
         user.wait().expect("gone");
         std::os::unix::fs::symlink("/tmp", into.join("pg_wal")).expect("a link");
-        assert!(refused("a link").contains("is a link"));
+        assert!(refused("a link").contains("is a symbolic link"));
         fs::remove_file(into.join("pg_wal")).expect("removed");
         prepare(&into, SystemId(7)).expect("taken");
         assert!(!into.join(CONTROL_FILE).exists(), "it cannot be started half way");

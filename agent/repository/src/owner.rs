@@ -43,7 +43,7 @@ pub async fn claim(repository: &Repository, line: &Line, claims: &Owner) -> Resu
     }
     match owner(repository, line).await? {
         Some((_, found)) => judge(repository, line, claims, &found),
-        None => Err(repository.damaged(&line.owner(1), "it was written and is not there")),
+        None => Err(repository.damaged(&line.owner(1), "object is missing after a successful write")),
     }
 }
 
@@ -64,7 +64,8 @@ pub async fn take_over(repository: &Repository, line: &Line, by: &Owner) -> Resu
         Created::Made => Ok(true),
         Created::Exists => Err(Error::Refused {
             name: line.to_string(),
-            why: "somebody else has taken it over at the same moment: look who, and try again".to_owned(),
+            why: "a concurrent takeover changed the owner; check the current owner, then try again"
+                .to_owned(),
         }),
     }
 }
@@ -76,8 +77,9 @@ fn judge(repository: &Repository, line: &Line, claims: &Owner, found: &Owner) ->
     Err(Error::NotThisOne {
         repository: repository.name().to_owned(),
         why: format!(
-            "{line} is what cluster {} archives into, and this is cluster {}, with a copy of its data: give this one \
-             another cluster.name. If the other one is gone for good: pgctl repo take-over --cluster {} --incarnation {} --by {}",
+            "incarnation \"{line}\" belongs to cluster {}, but this is cluster {}, which has a copy of its \
+             data. Set a different cluster.name for this cluster. If the other cluster is permanently gone, \
+             run: pgctl repo take-over --cluster {} --incarnation {} --by {}",
             found.cluster_id,
             claims.cluster_id,
             line.cluster(),

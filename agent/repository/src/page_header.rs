@@ -25,7 +25,8 @@ pub fn check_segment(segment: Segment, system_id: SystemId, content: &[u8]) -> R
     let facts = read(segment, content).map_err(|why| refused(segment, why))?;
     if facts.system_id != system_id {
         let why = format!(
-            "it belongs to the database cluster {}, and this repository's line is that of {system_id}",
+            "WAL segment is from a different database cluster: its system identifier is {}, expected \
+             {system_id}",
             facts.system_id
         );
         return Err(refused(segment, why));
@@ -42,7 +43,7 @@ fn refused(segment: Segment, why: String) -> Error {
 
 fn read(segment: Segment, content: &[u8]) -> Result<SegmentFacts, String> {
     if content.len() < HEADER_BYTES {
-        return Err(format!("it has {} bytes only", content.len()));
+        return Err(format!("WAL segment is too short ({} bytes)", content.len()));
     }
     let two = |at: usize| u16::from_le_bytes([content[at], content[at + 1]]);
     let four =
@@ -51,22 +52,22 @@ fn read(segment: Segment, content: &[u8]) -> Result<SegmentFacts, String> {
     let (info, timeline, address) = (two(2), four(4), eight(8));
     let (system_id, segment_bytes) = (SystemId(eight(24)), u64::from(four(32)));
     if two(0) == 0 || info & LONG_HEADER == 0 {
-        return Err("it does not begin with the header of a segment".to_owned());
+        return Err("WAL segment header is missing".to_owned());
     }
     if !segment_bytes.is_power_of_two() || !(1 << 20..=1 << 30).contains(&segment_bytes) {
         return Err(format!(
-            "its header names a segment size of {segment_bytes} bytes"
+            "invalid segment size in WAL header: {segment_bytes} bytes"
         ));
     }
     if content.len() as u64 != segment_bytes {
         return Err(format!(
-            "it has {} bytes, a segment has {segment_bytes}: it was cut off, or is not finished",
+            "WAL segment is truncated or incomplete: size is {} bytes, expected {segment_bytes}",
             content.len()
         ));
     }
     if address != segment.start(segment_bytes).0 {
         return Err(format!(
-            "its first page is for {}, not for {}: it is a recycled file or has another's name",
+            "first page has address {}, expected {}: the WAL segment is recycled or misnamed",
             agent_core::pg::Lsn(address),
             segment.start(segment_bytes)
         ));
@@ -74,7 +75,7 @@ fn read(segment: Segment, content: &[u8]) -> Result<SegmentFacts, String> {
     // The first segment of a timeline begins with pages that were copied from its parent.
     if timeline > segment.timeline.0 {
         return Err(format!(
-            "its first page is of timeline {timeline}, later than its name says"
+            "first page has timeline {timeline}, which is later than the timeline in the file name"
         ));
     }
     Ok(SegmentFacts {

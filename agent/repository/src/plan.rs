@@ -58,35 +58,36 @@ pub struct Plan {
 pub enum Unplannable {
     #[error("there is no finished backup in this repository")]
     NoBackup,
-    #[error("there is no finished backup {0}; see `pgctl backup list`")]
+    #[error("backup \"{0}\" does not exist or is not finished; see \"pgctl backup list\"")]
     NoSuchBackup(String),
-    #[error("backup {0} is an increment of one that is not there any more: choose another one")]
+    #[error("incremental backup \"{0}\" depends on a backup that no longer exists; choose another backup")]
     BrokenChain(String),
-    #[error("backup {id} is not complete: WAL {first} to {last} is not archived")]
+    #[error("backup \"{id}\" is not complete: WAL {first} to {last} is not archived")]
     Incomplete { id: String, first: String, last: String },
     #[error("no complete backup ended before {target}; the oldest one ended at {oldest}")]
     TooEarly { target: String, oldest: String },
-    #[error("timeline {to} does not descend from backup {backup} (timeline {from})")]
+    #[error("timeline {to} does not descend from backup \"{backup}\" (timeline {from})")]
     NotOnTheLine {
         backup: String,
         from: TimelineId,
         to: TimelineId,
     },
     #[error(
-        "the archive has a hole before that target: {first} to {last} are missing, and recovery could not get further \
-         than {reach}. Restore from a backup after the hole, or to a target before it"
+        "WAL archive has a gap before the recovery target: segments {first} to {last} are missing, so \
+         recovery cannot continue past {reach}. Restore from a backup after the gap, or to a target before \
+         it."
     )]
     Hole {
         first: String,
         last: String,
         reach: String,
     },
-    #[error("the archive does not reach {target}: its last segment is {reach}")]
+    #[error("WAL archive does not reach {target}: its last segment is {reach}")]
     TooLate { target: String, reach: String },
     #[error(
-        "nothing was archived that was committed after {target}, so that recovery could not tell where to stop: the last \
-         segment, {reach}, was archived at {until}. Leave the target out to have everything until then, or try again once the next \
-         segment is archived (pg_switch_wal() on the primary)"
+        "WAL archive contains no commit after {target}, so recovery cannot determine where to stop. The \
+         last segment, {reach}, was archived at {until}. Omit the target to recover all archived WAL, or \
+         retry after the next segment is archived (run pg_switch_wal() on the primary)."
     )]
     NotYet {
         target: String,
@@ -94,8 +95,9 @@ pub enum Unplannable {
         until: String,
     },
     #[error(
-        "no complete backup is on the line of timeline {newest}, the cluster's newest; the newest one, {backup}, is on \
-         timeline {timeline}, which the cluster has left. To restore that line, give --timeline {timeline}"
+        "no complete backup is in the history of timeline {newest}, the cluster's newest. The newest \
+         backup, \"{backup}\", is on abandoned timeline {timeline}. To restore that timeline, specify \
+         --timeline {timeline}."
     )]
     AllAreLeft {
         newest: TimelineId,
@@ -103,7 +105,8 @@ pub enum Unplannable {
         timeline: TimelineId,
     },
     #[error(
-        "the target could not be looked for in the archived WAL: {0}. Name the backup to begin with (--backup)"
+        "could not search archived WAL for the recovery target: {0}; specify the starting backup with \
+         --backup"
     )]
     Unread(String),
 }
@@ -279,7 +282,7 @@ fn choose<'a>(
         (Target::Time(at), _) => newest_before(&|entry| entry.ended_ms <= *at, crate::timestamp::show(*at)),
         (Target::Lsn(lsn), _) => newest_before(&|entry| entry.stop <= *lsn, lsn.to_string()),
         (Target::Xid(_) | Target::Name(_), Some(at)) => {
-            newest_before(&|entry| entry.stop <= at, format!("the target, which is at {at}"))
+            newest_before(&|entry| entry.stop <= at, format!("the recovery target at {at}"))
         }
         // What is nowhere in the archive was written since, if it was written.
         _ => newest_before(&|_| true, String::new()),

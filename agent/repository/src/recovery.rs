@@ -99,7 +99,7 @@ impl RecoveryOrder {
         if repository.id() != self.repository_id {
             return Err(Error::NotThisOne {
                 repository: repository.name().to_owned(),
-                why: "it is another repository than the one that this restore was planned with".to_owned(),
+                why: "this restore was planned with a different repository".to_owned(),
             });
         }
         let absence = self.absence(name);

@@ -50,7 +50,10 @@ impl Repository {
         let store = Store::connect(config).await?;
         let marker = read_marker(&store).await?.ok_or_else(|| Error::NotThisOne {
             repository: config.name.clone(),
-            why: format!("there is no {MARKER}: nothing was ever written here, or this is not the place (see `pgctl repo adopt`)"),
+            why: format!(
+                "\"{MARKER}\" does not exist: the repository is not initialized, or its location is wrong \
+                 (see \"pgctl repo adopt\")"
+            ),
         })?;
         Repository::with(config, store, marker).await
     }
@@ -72,9 +75,9 @@ impl Repository {
             None => match known {
                 Some(known) => {
                     return Err(not_this_one(format!(
-                        "its {MARKER} is gone: mount what it is on. If the rest is still there: pgctl repo adopt \
-                         --repository {0} --id {known}. If all that it held is lost for good: pgctl repo adopt --lost \
-                         --repository {0}",
+                        "\"{MARKER}\" is missing: check that the volume is mounted. If the other files \
+                         still exist, run \"pgctl repo adopt --repository {0} --id {known}\". If all data \
+                         is permanently lost, run \"pgctl repo adopt --lost --repository {0}\".",
                         config.name
                     )));
                 }
@@ -86,9 +89,9 @@ impl Repository {
             && !marker.in_place_of.iter().any(|lost| lost == known)
         {
             return Err(not_this_one(format!(
-                "this is another repository (id {}) than the one that was used before (id {known}): bring that one back, or \
-                 give this one another name. If that one is lost for good, and this one comes in its place: pgctl repo adopt \
-                 --lost --repository {}",
+                "repository ID {} differs from the previously used ID {known}. Reconnect the previous \
+                 repository, or configure this one under another name. To replace a permanently lost \
+                 repository, run: pgctl repo adopt --lost --repository {}",
                 marker.id, config.name
             )));
         }
@@ -122,7 +125,7 @@ impl Repository {
         let repository = config.name.clone();
         if marker.format != FORMAT {
             let why = format!(
-                "it has format {}, this program knows {FORMAT}: use a newer one",
+                "unsupported repository format {} (this version supports format {FORMAT}); upgrade pgctl",
                 marker.format
             );
             return Err(Error::NotThisOne { repository, why });
@@ -181,10 +184,10 @@ impl Repository {
             repository: self.name().to_owned(),
             why: why.to_owned(),
         };
-        let data = Secret::random().ok_or_else(|| no("the system gives no random numbers"))?;
+        let data = Secret::random().ok_or_else(|| no("could not generate random bytes"))?;
         let name = format!(
             "{name}-{}",
-            random_name().ok_or_else(|| no("the system gives no random numbers"))?
+            random_name().ok_or_else(|| no("could not generate random bytes"))?
         );
         let json = keys::wrap(operators, &data, &name).map_err(|why| no(&why))?;
         self.create(line.key(&name), Kind::Key, &name, BTreeMap::new(), json)
@@ -303,7 +306,7 @@ impl Repository {
         let (header, start) = envelope::header(&beginning).map_err(|why| self.damaged(key, why))?;
         if all != start as u64 + header.stored {
             let why = format!(
-                "it has {all} bytes, {} were written",
+                "object size is {all} bytes, expected {}",
                 start as u64 + header.stored
             );
             return Err(self.damaged(key, why));
@@ -344,7 +347,7 @@ impl Repository {
             .await?;
         match self.header(&key).await {
             Ok(header) if header.hash == hash => Ok(bytes),
-            Ok(_) => Err(self.damaged(&key, "it is there with other content: two have the same id")),
+            Ok(_) => Err(self.damaged(&key, "object already exists with different content: duplicate ID")),
             Err(error) if error.is_missing() => Err(self.forgetful(&key)),
             Err(error) => Err(error),
         }
@@ -424,22 +427,23 @@ impl Repository {
         };
         let operators = self.operators_key.as_ref().ok_or_else(|| {
             no(format!(
-                "{of} is encrypted: give the key with key_file, key_variable or key_command"
+                "object \"{of}\" is encrypted; provide the key with key_file, key_variable or key_command"
             ))
         })?;
-        let line = Line::of_key(of).ok_or_else(|| no(format!("{of} belongs to no line")))?;
+        let line =
+            Line::of_key(of).ok_or_else(|| no(format!("object \"{of}\" belongs to no incarnation")))?;
         let key = line.key(name);
         let object = self
             .store
             .get(&key)
             .await?
-            .ok_or_else(|| no(format!("{key} is not there")))?;
+            .ok_or_else(|| no(format!("data key \"{key}\" does not exist")))?;
         let (_, json) = envelope::open(&object, None).map_err(|why| self.damaged(&key, why))?;
         let wrapped: WrappedKey =
             serde_json::from_slice(&json).map_err(|error| self.damaged(&key, error.to_string()))?;
         let data = operators.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
             no(format!(
-                "{key} was wrapped with the key {}, the one that was given is {}",
+                "data key \"{key}\" is encrypted with key {}, but the configured key is {}",
                 wrapped.by,
                 operators.id()
             ))
@@ -466,7 +470,7 @@ impl Repository {
     fn not_ours(&self) -> Error {
         Error::NotThisOne {
             repository: self.name().to_owned(),
-            why: format!("its {MARKER} is gone, or another one: is what it is on still mounted?"),
+            why: format!("\"{MARKER}\" is missing or was replaced; check that the volume is still mounted"),
         }
     }
 
@@ -475,7 +479,8 @@ impl Repository {
         Error::NotThisOne {
             repository: self.name().to_owned(),
             why: format!(
-                "it says that it has taken {key}, and does not have it: nothing counts as archived there"
+                "storage acknowledged the write of \"{key}\", but the object is missing; nothing is \
+                 considered archived in this repository"
             ),
         }
     }
@@ -508,7 +513,7 @@ async fn begin(store: &Store) -> Result<Marker, Error> {
         repository: store.name.to_string(),
         why,
     };
-    let id = random_name().ok_or_else(|| no("the system gives no random numbers".to_owned()))?;
+    let id = random_name().ok_or_else(|| no("could not generate random bytes".to_owned()))?;
     let marker = Marker {
         format: FORMAT,
         id,
@@ -518,7 +523,7 @@ async fn begin(store: &Store) -> Result<Marker, Error> {
     store.create(MARKER, Bytes::from(json)).await?;
     read_marker(store)
         .await?
-        .ok_or_else(|| no(format!("{MARKER} was written and is not there")))
+        .ok_or_else(|| no(format!("\"{MARKER}\" is missing after a successful write")))
 }
 
 /// Makes sure that a create does not overwrite: two primaries must never replace each other's WAL.
@@ -527,7 +532,7 @@ async fn probe(store: &Store) -> Result<(), Error> {
         repository: store.name.to_string(),
         why: why.to_owned(),
     };
-    let name = random_name().ok_or_else(|| no("the system gives no random numbers"))?;
+    let name = random_name().ok_or_else(|| no("could not generate random bytes"))?;
     let key = format!("probe/{name}");
     // That an answer was lost and the create was made again is no matter; that the second one goes through is.
     store.create(&key, Bytes::from_static(b"first")).await?;
@@ -536,8 +541,8 @@ async fn probe(store: &Store) -> Result<(), Error> {
     store.delete(&key).await?;
     if second != Created::Exists || kept.as_deref() != Some(b"first") {
         return Err(no(
-            "this store overwrites objects although it was told not to (no create-if-absent), or does not keep what it \
-             says it has: use another one",
+            "storage ignores conditional writes (create-if-absent) or loses acknowledged writes; use \
+             different storage",
         ));
     }
     Ok(())

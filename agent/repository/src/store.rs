@@ -334,12 +334,12 @@ fn in_pieces(object: &Bytes) -> PutPayload {
 fn directory(path: &std::path::Path) -> Result<LocalFileSystem, String> {
     if !path.is_dir() {
         return Err(format!(
-            "the directory {} is not there: create it, or mount what it is on",
+            "directory \"{}\" does not exist; create it or mount its volume",
             path.display()
         ));
     }
     let store = LocalFileSystem::new_with_prefix(path);
-    let store = store.map_err(|error| format!("{} cannot be used: {error}", path.display()))?;
+    let store = store.map_err(|error| format!("could not open directory \"{}\": {error}", path.display()))?;
     Ok(store.with_fsync(true))
 }
 

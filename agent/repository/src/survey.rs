@@ -185,10 +185,9 @@ pub(crate) async fn rekey_in(
         repository: config.name.clone(),
         why,
     };
-    let new = keys::operators(config)
-        .await
-        .map_err(no)?
-        .ok_or_else(|| no("the configuration names no key: set the new one there".to_owned()))?;
+    let new = keys::operators(config).await.map_err(no)?.ok_or_else(|| {
+        no("no encryption key is configured; set the new key in the configuration".to_owned())
+    })?;
     let mut done = Rekeyed::default();
     for listed in store.list("").await? {
         let words: Vec<&str> = listed.key.split('/').collect();
@@ -198,7 +197,7 @@ pub(crate) async fn rekey_in(
         progress(done);
         let wrapped = wrapped_key(store, &listed.key).await?.ok_or_else(|| {
             no(format!(
-                "{} is damaged: what it opens cannot be read by anybody",
+                "data key \"{}\" is damaged: objects encrypted with it cannot be read",
                 listed.key
             ))
         })?;
@@ -208,7 +207,8 @@ pub(crate) async fn rekey_in(
         }
         let data = old.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
             no(format!(
-                "{} was wrapped with the key {}; the new one is {}, the old one that was given {}",
+                "data key \"{}\" is encrypted with key {}, which is neither the new key {} nor the old key \
+                 {}",
                 listed.key,
                 wrapped.by,
                 new.id(),

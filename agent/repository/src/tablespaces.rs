@@ -50,11 +50,12 @@ impl FromStr for Remap {
             }
         }
         let [old, new] = sides.as_slice() else {
-            return Err(r"give OLD=NEW, with \= for a = in a path".to_owned());
+            return Err(r"expected OLD=NEW; write \= for an equals sign in a path".to_owned());
         };
         if old.is_empty() || new.is_empty() {
             return Err(
-                "give OLD=NEW: where the tablespace was, or its OID, and where it shall be".to_owned(),
+                "expected OLD=NEW, where OLD is the tablespace's location or OID and NEW is its new location"
+                    .to_owned(),
             );
         }
         Ok(Remap {
@@ -144,7 +145,7 @@ pub fn place(spaces: &[Tablespace], remaps: &[Remap]) -> Result<Vec<Placed>, Str
         let to = wanted.next().map_or(&space.location, |remap| &remap.new);
         if wanted.next().is_some() {
             return Err(format!(
-                "the tablespace {} at {} is mapped twice",
+                "tablespace {} at \"{}\" is mapped twice",
                 space.oid,
                 space.location.display()
             ));
@@ -162,19 +163,19 @@ pub fn place(spaces: &[Tablespace], remaps: &[Remap]) -> Result<Vec<Placed>, Str
 fn sound(path: &Path) -> Result<PathBuf, String> {
     let shown = path.display();
     if !path.is_absolute() {
-        return Err(format!("{shown} is not absolute: a tablespace needs a full path"));
+        return Err(format!("tablespace path \"{shown}\" is not absolute"));
     }
     if path.components().any(|part| part == Component::ParentDir) {
-        return Err(format!("{shown}: give the path of a tablespace without `..`"));
+        return Err(format!("specify tablespace path \"{shown}\" without `..`"));
     }
     let path = trimmed(path);
     let odd = path.to_str().is_none_or(|text| text.contains(['\n', '\r', '\'']));
     if odd || path.file_name().is_none() {
-        return Err(format!("{shown} is no path that a tablespace can have"));
+        return Err(format!("invalid tablespace path \"{shown}\""));
     }
     if path.as_os_str().len() > PATH_MAX {
         return Err(format!(
-            "{shown} is longer than {PATH_MAX} bytes: a server with such a tablespace cannot be backed up"
+            "tablespace path \"{shown}\" is longer than {PATH_MAX} bytes, which prevents base backups"
         ));
     }
     Ok(path)
@@ -192,7 +193,7 @@ pub fn check(into: &Path, places: &[Placed]) -> Result<(), String> {
         for (what, other) in &taken {
             if real.starts_with(other) || other.starts_with(&real) {
                 return Err(format!(
-                    "the tablespace {} at {to}: it and {what} ({}) would lie in each other; give another place with \
+                    "tablespace {} at \"{to}\" overlaps {what} (\"{}\"); choose another location with \
                      --tablespace-map {}=DIR",
                     place.oid,
                     other.display(),
@@ -202,12 +203,12 @@ pub fn check(into: &Path, places: &[Placed]) -> Result<(), String> {
         }
         if let Some(name) = occupied(&place.to)? {
             return Err(format!(
-                "{to}, where the tablespace {} shall be, is not empty ({name} is there): it may be in use, and a restore \
-                 never overwrites; give another place with --tablespace-map {}=DIR",
+                "directory \"{to}\" for tablespace {} is not empty (it contains \"{name}\") and may be in \
+                 use; choose another location with --tablespace-map {}=DIR",
                 place.oid, place.oid
             ));
         }
-        taken.push((format!("the tablespace {}", place.oid), real));
+        taken.push((format!("tablespace {}", place.oid), real));
     }
     Ok(())
 }
@@ -252,8 +253,8 @@ pub(crate) fn may_be_made(data: &Path, oid: u32, location: &Path, throw_away: bo
         Ok(to) if to == location => return Ok(()),
         Ok(to) => {
             return Err(format!(
-                "it makes the tablespace {oid} at {shown}, which was restored to {}: the backup began before that. Take one \
-                 that began later (`pgctl backup create`)",
+                "WAL replay would create tablespace {oid} at \"{shown}\", but it was restored to \"{}\"; \
+                 use a backup started after its creation (\"pgctl backup create\")",
                 to.display()
             ));
         }
@@ -261,8 +262,8 @@ pub(crate) fn may_be_made(data: &Path, oid: u32, location: &Path, throw_away: bo
     }
     if throw_away {
         return Err(format!(
-            "it makes the tablespace {oid} at {shown}, outside of the folder that is thrown away: take a backup that began \
-             later (`pgctl backup create`), or stop before it"
+            "WAL replay would create tablespace {oid} at \"{shown}\", outside the temporary directory; use \
+             a later backup (\"pgctl backup create\") or an earlier target"
         ));
     }
     let entries = fs::read_dir(location).into_iter().flatten().flatten();
@@ -271,9 +272,9 @@ pub(crate) fn may_be_made(data: &Path, oid: u32, location: &Path, throw_away: bo
         |name: &String| name.starts_with("PG_") && !SET_ASIDE.iter().any(|mark| name.contains(mark));
     match names.find(servers) {
         Some(name) => Err(format!(
-            "it makes the tablespace {oid} at {shown}, and {name} of another server is there: its files would be \
-             overwritten. Take a backup that began later and map the tablespace elsewhere, stop before it, or \
-             restore on another machine"
+            "WAL replay would create tablespace {oid} at \"{shown}\" and overwrite \"{name}\" of another \
+             server; use a later backup and remap the tablespace, choose an earlier target, or restore on \
+             another machine"
         )),
         None => Ok(()),
     }
@@ -331,7 +332,7 @@ impl Seen {
     pub(crate) fn link(&mut self, path: &str, to: &str) -> Result<(), String> {
         let Some((oid, "")) = inside(path) else {
             return Err(format!(
-                "{path} is a link to {to}, and not one to a tablespace: what it leads to is not backed up"
+                "cannot back up the target of symbolic link \"{path}\": \"{to}\" is not a tablespace"
             ));
         };
         let location = PathBuf::from(to);
@@ -341,7 +342,7 @@ impl Seen {
             bytes: 0,
         };
         if self.0.insert(oid, space).is_some() {
-            return Err(format!("the archive has the tablespace {oid} twice"));
+            return Err(format!("tar archive contains tablespace {oid} twice"));
         }
         Ok(())
     }
@@ -370,7 +371,7 @@ impl Links {
     /// Makes the folders and the links to them.
     pub(crate) fn make(into: &Path, places: &[Placed]) -> Result<Links, String> {
         let failed =
-            |path: &Path, error: std::io::Error| format!("could not create {}: {error}", path.display());
+            |path: &Path, error: std::io::Error| format!("could not create \"{}\": {error}", path.display());
         let mut folders = fs::DirBuilder::new();
         folders.recursive(true).mode(0o700);
         for place in places {
@@ -397,7 +398,7 @@ impl Links {
                 self.dropped.insert(oid);
                 Ok(())
             }
-            _ => Err(format!("{path} is a link to {to}, and not one to a tablespace")),
+            _ => Err(format!("link \"{path}\" to \"{to}\" is not a tablespace link")),
         }
     }
 
@@ -443,7 +444,7 @@ mod tests {
             (vec!["/srv/slow=/new"], "16384 at /srv/fast"),
             (vec!["16384=new"], "not absolute"),
             (vec!["16384=/a/../b"], "without `..`"),
-            (vec!["16384=/"], "no path"),
+            (vec!["16384=/"], "invalid tablespace path"),
             (vec!["16384=/a", "/srv/fast=/b"], "mapped twice"),
         ] {
             let why = place(&spaces, &remaps(&texts)).expect_err(says);
@@ -494,9 +495,9 @@ mod tests {
             (vec!["data/x"], "the data directory"),
             (vec!["link/x"], "the data directory"),
             (vec![""], "the data directory"),
-            (vec!["free", "free"], "the tablespace 16384"),
-            (vec!["free/x", "free"], "the tablespace 16384"),
-            (vec!["free", "free/x"], "the tablespace 16384"),
+            (vec!["free", "free"], "overlaps tablespace 16384"),
+            (vec!["free/x", "free"], "overlaps tablespace 16384"),
+            (vec!["free", "free/x"], "overlaps tablespace 16384"),
         ] {
             let said = says(&places).expect_err(why);
             assert!(
@@ -540,7 +541,7 @@ mod tests {
         );
         fs::create_dir_all(place.join("PG_15_1.before-restore-x")).expect("folders");
         assert_eq!(may(false), Ok(()));
-        assert!(may(true).expect_err("outside").contains("thrown away"));
+        assert!(may(true).expect_err("outside").contains("temporary"));
         fs::create_dir(place.join("PG_15_1")).expect("a folder");
         assert!(may(false).expect_err("in use").contains("another server"));
         let link = data.join(FOLDER).join("16384");

@@ -225,7 +225,10 @@ async fn what_cannot_be_placed_is_refused_before_anything_is_written() {
         .restore(&backup, &places[..1])
         .await
         .expect_err("one has no place");
-    assert!(said.contains("no place for its tablespace 16385"), "{said}");
+    assert!(
+        said.contains("no location specified for tablespace 16385"),
+        "{said}"
+    );
     fs::create_dir_all(rig.at("spaces/16385/PG_17_1")).expect("a folder");
     let said = rig.restore(&backup, &places).await.expect_err("it is in use");
     assert!(said.contains("not empty"), "{said}");

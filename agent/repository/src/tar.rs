@@ -75,10 +75,10 @@ impl Walker {
         // terminating zero blocks is incomplete.
         let is_trailer = self.ended && self.header.iter().all(|byte| *byte == 0);
         if self.current.is_some() || self.left > 0 || !(self.header.is_empty() || is_trailer) {
-            return Err("the archive ends in the middle of a file".to_owned());
+            return Err("tar archive ends in the middle of a file".to_owned());
         }
         if !self.ended {
-            return Err("the archive has no end: it was cut off".to_owned());
+            return Err("tar archive is truncated: end marker is missing".to_owned());
         }
         Ok(())
     }
@@ -89,7 +89,7 @@ impl Walker {
             return Ok(());
         }
         if self.ended {
-            return Err("the archive goes on after its end".to_owned());
+            return Err("tar archive has data after its end marker".to_owned());
         }
         let entry = parse(header)?;
         self.left = entry.bytes;
@@ -121,7 +121,7 @@ fn parse(header: &[u8]) -> Result<Entry, String> {
         .map(u64::from)
         .sum();
     if number(&header[148..156]) != Some(sum) {
-        return Err("a header of the archive does not match its checksum".to_owned());
+        return Err("incorrect checksum in tar header".to_owned());
     }
     let name = text(&header[..100])?;
     let prefix = text(&header[345..500])?;
@@ -131,7 +131,7 @@ fn parse(header: &[u8]) -> Result<Entry, String> {
         format!("{prefix}/{name}")
     };
     let path = safe(&path)?;
-    let wrong = |what: &str| format!("{path}: the archive has no {what} for it");
+    let wrong = |what: &str| format!("invalid {what} in tar header of \"{path}\"");
     let mode = number(&header[100..108]).ok_or_else(|| wrong("mode"))?;
     let bytes = number(&header[124..136]).ok_or_else(|| wrong("size"))?;
     let kind = match header[156] {
@@ -140,7 +140,7 @@ fn parse(header: &[u8]) -> Result<Entry, String> {
         b'2' => EntryKind::Link(text(&header[157..257])?),
         other => {
             return Err(format!(
-                "{path}: files of type {:?} are not known",
+                "tar entry \"{path}\" has unsupported type {:?}",
                 char::from(other)
             ));
         }
@@ -160,7 +160,7 @@ fn safe(path: &str) -> Result<String, String> {
         .filter(|word| !word.is_empty() && *word != ".")
         .collect();
     if path.starts_with('/') || words.contains(&"..") {
-        return Err(format!("{path:?} leads out of the data directory"));
+        return Err(format!("path {path:?} is outside the data directory"));
     }
     Ok(words.join("/"))
 }
@@ -169,7 +169,7 @@ fn text(field: &[u8]) -> Result<String, String> {
     let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
     std::str::from_utf8(&field[..end])
         .map(str::to_owned)
-        .map_err(|_| "a name in the archive is no text".to_owned())
+        .map_err(|_| "file name in tar archive is not valid UTF-8".to_owned())
 }
 
 /// Octal digits, or, where the highest bit is set, a binary number.

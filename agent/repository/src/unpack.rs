@@ -52,11 +52,11 @@ pub async fn restore_into(
     if occupied {
         return Err(Error::Refused {
             name: into.display().to_string(),
-            why: "it is not empty; a restore never overwrites".to_owned(),
+            why: "cannot restore into a directory that is not empty".to_owned(),
         });
     }
     let refused = |why: String| Error::Refused {
-        name: format!("a restore of backup {}", backup.id),
+        name: format!("cannot restore backup \"{}\"", backup.id),
         why,
     };
     let unplaced = backup
@@ -64,11 +64,12 @@ pub async fn restore_into(
         .iter()
         .find(|space| places.iter().all(|place| place.oid != space.oid));
     if let Some(space) = unplaced {
-        let why = format!("there is no place for its tablespace {}", space.oid);
+        let why = format!("no location specified for tablespace {}", space.oid);
         return Err(refused(why));
     }
     tablespaces::check(into, places).map_err(refused)?;
-    fs::set_permissions(into, Permissions::from_mode(0o700)).map_err(Error::file("set the mode of", into))?;
+    fs::set_permissions(into, Permissions::from_mode(0o700))
+        .map_err(Error::file("set permissions of", into))?;
     restore_chain(repository, backup, into, places, false, progress, ready).await
 }
 
@@ -90,8 +91,8 @@ pub async fn restore_over(
     };
     if !backup.tablespaces.is_empty() {
         return Err(refused(format!(
-            "backup {} has tablespaces outside of the data directory, which are not restored over what is there: restore into \
-             an empty directory",
+            "backup \"{}\" has tablespaces outside the data directory, which delta restore does not \
+             support; restore into an empty directory",
             backup.id
         )));
     }
@@ -118,7 +119,7 @@ async fn restore_chain(
     let mut before: Option<&Catalogue> = None;
     for (index, entry) in chain.iter().enumerate() {
         let failed = |why: String| Error::Refused {
-            name: format!("backup {}", entry.id),
+            name: format!("backup \"{}\"", entry.id),
             why,
         };
         let unpacker = Unpacker {
@@ -131,7 +132,7 @@ async fn restore_chain(
             listed: links_of(into, places),
             changed: BTreeSet::new(),
             flush: EarlyFlush::begin()
-                .map_err(|error| failed(format!("no thread can be started: {error}")))?,
+                .map_err(|error| failed(format!("could not start flush thread: {error}")))?,
             done: Unpacked::default(),
         };
         let unpacker = unpack(repository, entry, unpacker, &mut progress).await?;
@@ -147,7 +148,7 @@ async fn restore_chain(
         tokio::task::spawn_blocking(move || flush.finish())
             .await
             .unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| failed(format!("it could not be brought to the disk: {error}")))?;
+            .map_err(|error| failed(format!("could not flush restored files to disk: {error}")))?;
         if unpacker.is_over {
             increment::remove_all_but(into, &unpacker.listed).map_err(failed)?;
         }
@@ -182,7 +183,7 @@ async fn chain_of(repository: &Repository, backup: &Catalogue) -> Result<Vec<Cat
     let mut chain = vec![backup.clone()];
     while let Some(parent) = chain.last().and_then(|entry| entry.parent.clone()) {
         if chain.len() > CHAIN_MAX {
-            return Err(repository.damaged(&line.backup(&backup.id), "it is an increment of itself"));
+            return Err(repository.damaged(&line.backup(&backup.id), "incremental backup depends on itself"));
         }
         chain.push(repository.read_json(&line.backup(&parent)).await?);
     }
@@ -202,22 +203,22 @@ async fn unpack(
         async move {
             let (header, content) = repository.read(&key).await?;
             if header.hash != backup.parts[number].hash {
-                return Err(repository.damaged(&key, "it is not the part that the catalogue names"));
+                return Err(repository.damaged(&key, "part does not match the backup metadata"));
             }
             Ok(content)
         }
     });
     if hash_of(&backup.parts) != backup.hash {
         let key = line.backup(&backup.id);
-        return Err(repository.damaged(&key, "its parts are not those that it was finished with"));
+        return Err(repository.damaged(&key, "part list does not match the hash of the backup"));
     }
     let failed = |why: String| Error::Refused {
-        name: format!("backup {}", backup.id),
+        name: format!("backup \"{}\"", backup.id),
         why,
     };
     let mut parts = futures::stream::iter(fetches).buffered(AHEAD);
     let writing = Writing::begin(unpacker)
-        .map_err(|error| failed(format!("no thread can be started to write it: {error}")))?;
+        .map_err(|error| failed(format!("could not start writer thread: {error}")))?;
     while let Some(content) = parts.try_next().await? {
         let bytes = content.len() as u64;
         if !writing.write(content).await {
@@ -269,7 +270,7 @@ impl Unpacker {
             CONTROL_FILE => self.into.join(NEXT_CONTROL_FILE),
             path => self.into.join(path),
         };
-        let wrong = |error: std::io::Error| format!("could not create {}: {error}", path.display());
+        let wrong = |error: std::io::Error| format!("could not create file \"{}\": {error}", path.display());
         if self.is_over && path.is_file() {
             let there = Compared::open(&path, entry.mode & 0o700).map_err(wrong)?;
             self.listed.insert(path);
@@ -295,7 +296,9 @@ impl Visitor for Unpacker {
             EntryKind::Folder if self.links.leaves_out(&entry.path) => {}
             EntryKind::Folder => {
                 let path = self.into.join(&entry.path);
-                let wrong = |error: std::io::Error| format!("could not create {}: {error}", path.display());
+                let wrong = |error: std::io::Error| {
+                    format!("could not create directory \"{}\": {error}", path.display())
+                };
                 fs::create_dir_all(&path).map_err(wrong)?;
                 fs::set_permissions(&path, Permissions::from_mode(0o700)).map_err(wrong)?;
                 self.listed.insert(path);
@@ -307,15 +310,15 @@ impl Visitor for Unpacker {
     }
 
     fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
-        match self.open.as_mut().ok_or("content without a file")? {
+        match self.open.as_mut().ok_or("unexpected data outside a tar entry")? {
             Target::Whole(file) => {
                 file.write_all(piece)
-                    .map_err(|error| format!("could not write {}: {error}", entry.path))?;
+                    .map_err(|error| format!("could not write file \"{}\": {error}", entry.path))?;
                 self.flush.wrote(file, piece.len() as u64);
             }
             Target::Compared(there) => there
                 .take(piece)
-                .map_err(|error| format!("could not write {}: {error}", entry.path))?,
+                .map_err(|error| format!("could not write file \"{}\": {error}", entry.path))?,
             Target::Changed(increment) => increment
                 .take(piece)
                 .map_err(|error| format!("{}: {error}", entry.path))?,

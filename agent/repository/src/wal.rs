@@ -99,7 +99,7 @@ impl WalFileContent {
                 {
                     return Err(Error::Refused {
                         name: name.to_string(),
-                        why: "it is no timeline history".to_owned(),
+                        why: "invalid timeline history file".to_owned(),
                     });
                 }
             }
@@ -235,7 +235,7 @@ impl Repository {
         Err(Error::Different {
             repository: self.name().to_owned(),
             key: key.to_owned(),
-            hashes: format!("{theirs}, not {}", file.hash),
+            hashes: format!("archived hash {theirs}, local hash {}", file.hash),
             quarantine,
         })
     }
@@ -276,13 +276,13 @@ impl Repository {
             WalName::Partial(_) => {
                 return Err(Error::Refused {
                     name: name.to_string(),
-                    why: "each node has its own; they lie below partial/".to_owned(),
+                    why: "partial WAL segments are stored per node under \"partial/\"".to_owned(),
                 });
             }
         };
         let (header, content) = self.read(&key).await?;
         if header.name != name.to_string() {
-            return Err(self.damaged(&key, format!("it holds {}", header.name)));
+            return Err(self.damaged(&key, format!("object contains \"{}\" instead", header.name)));
         }
         Ok(Fetched { header, content })
     }

@@ -65,10 +65,13 @@ impl<V: Visitor + Send + 'static> Writing<V> {
     /// The visitor's, or the archive is not whole.
     pub(crate) async fn finish(mut self) -> Result<V, String> {
         self.pieces = None;
-        let outcome = self.outcome.take().ok_or("it was asked for before")?;
+        let outcome = self
+            .outcome
+            .take()
+            .ok_or("result of writer thread was already read")?;
         outcome
             .await
-            .unwrap_or_else(|_| Err("the thread that writes has ended".to_owned()))
+            .unwrap_or_else(|_| Err("writer thread exited unexpectedly".to_owned()))
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) async fn look(
         };
         if let Some(why) = never_comes(entry, &there, sight, now) {
             return Ok(Awaited::Never(format!(
-                "{} to {} are not in {}, and will not come: {why}",
+                "WAL segments {} to {} are permanently missing from repository \"{}\": {why}",
                 hole.first,
                 hole.last,
                 repository.name()
@@ -64,7 +64,7 @@ fn never_comes(entry: &Catalogue, there: &Inventory, sight: &Sight, now: WallTim
             names.any(|name| (hole.first.as_str()..=hole.last.as_str()).contains(&name))
         });
         if let Some(one) = noted {
-            return Some(format!("{} has given it up: {}", one.node, one.why));
+            return Some(format!("discarded by {}: {}", one.node, one.why));
         }
         let last = Segment::parse(&hole.last)?.number(there.segment_bytes.max(1));
         let later = there
@@ -75,7 +75,9 @@ fn never_comes(entry: &Catalogue, there: &Inventory, sight: &Sight, now: WallTim
         let now = i64::try_from(now.0).unwrap_or(i64::MAX);
         (now.saturating_sub(since) >= PASSED_BY_MS).then(|| {
             let minutes = PASSED_BY_MS / 60_000;
-            format!("later WAL was archived more than {minutes} minutes ago, so no node has it any more")
+            format!(
+                "later WAL was archived more than {minutes} minutes ago, so no node still has these segments"
+            )
         })
     })
 }
@@ -149,7 +151,7 @@ mod tests {
             (
                 "it was given up",
                 given_up(7, archived(&[(6, 0)])),
-                Some("n3 has given it up"),
+                Some("discarded by n3"),
             ),
             ("another one was given up", given_up(6, archived(&[(5, 0)])), None),
             ("what was given up cannot be read", damaged_note, None),
@@ -157,7 +159,7 @@ mod tests {
             (
                 "the next one came long ago",
                 archived(&[(8, 30 * MINUTE)]),
-                Some("no node has it"),
+                Some("later WAL was archived"),
             ),
             (
                 "its timeline was left after its end",

@@ -6,6 +6,7 @@ use super::increments::{self, Base, Extent};
 use crate::ports::ArchiveStream;
 use crate::ports::SourceFacts;
 use crate::wall_time::stamp;
+use agent_core::units::Size;
 use futures::future::BoxFuture;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
@@ -84,7 +85,7 @@ pub(super) async fn claimed(
     archive
         .backups
         .join_or_begin(&id, || told)
-        .map_err(|Busy { id }| format!("backup {id} is under way on this node"))?;
+        .map_err(|Busy { id }| format!("backup \"{id}\" is already running on this node"))?;
     let job = Job {
         archive,
         id,
@@ -97,10 +98,10 @@ pub(super) async fn claimed(
     let outcome = job.run(max_rate_kb).await;
     let said = match &outcome {
         Ok(entry) => Ok(format!(
-            "{}{} bytes in {} stored, {} to {} on timeline {}",
+            "{}{} ({} stored), {} to {} on timeline {}",
             job.sort(entry),
-            entry.bytes,
-            entry.stored_bytes,
+            Size(entry.bytes),
+            Size(entry.stored_bytes),
             entry.start,
             entry.stop,
             entry.timeline
@@ -179,7 +180,7 @@ impl Job {
         let entry = match self.finished_before(&repositories, &line).await? {
             Some(entry) => entry,
             None => {
-                tracing::info!(backup = self.id, standby = facts.standby, "a base backup begins");
+                tracing::info!(backup = self.id, standby = facts.standby, "starting base backup");
                 self.copy(&repositories, &line, facts, max_rate_kb).await?
             }
         };
@@ -203,7 +204,11 @@ impl Job {
             let Some(entry) = found else { break };
             match self.look(repositories, line, &entry).await? {
                 Awaited::Never(why) => {
-                    tracing::info!(backup = entry.id, why, "an earlier attempt is not taken up");
+                    tracing::info!(
+                        backup = entry.id,
+                        why,
+                        "cannot resume the previous backup attempt"
+                    );
                     earlier.retain(|id| *id != entry.id);
                 }
                 Awaited::There | Awaited::Missing { .. } => return Ok(Some(entry)),
@@ -282,10 +287,10 @@ impl Job {
     async fn begin_behind_tablespaces(&self) -> Result<(), String> {
         tracing::info!(
             backup = self.id,
-            "there is a new tablespace; a checkpoint is made before the backup"
+            "requesting a checkpoint before the backup because of a new tablespace"
         );
         if let Err(error) = self.switch_wal(true).await {
-            tracing::warn!(error, "the primary makes no checkpoint");
+            tracing::warn!(error, "could not run a checkpoint on the primary");
         }
         tokio::time::sleep(increments::REPLAY).await;
         self.archive.source.checkpoint().await
@@ -311,11 +316,7 @@ impl Job {
         let found = increments::base(repositories, line, facts.server_version, timeline, chain_max).await;
         match found.map_err(|error| error.to_string())? {
             Ok(base) => {
-                tracing::info!(
-                    backup = self.id,
-                    of = base.id,
-                    "only what has changed since is copied"
-                );
+                tracing::info!(backup = self.id, of = base.id, "taking an incremental backup");
                 Ok(Some(base))
             }
             Err(why) => {
@@ -326,8 +327,8 @@ impl Job {
     }
 
     fn is_full_because(&self, why: String) {
-        tracing::info!(backup = self.id, why, "a full backup is taken");
-        self.tell(|progress| progress.message = format!("a full one: {why}"));
+        tracing::info!(backup = self.id, why, "taking a full backup");
+        self.tell(|progress| progress.message = format!("full backup: {why}"));
         // It is decided once.
         let _ = self.full_because.set(why);
     }
@@ -335,8 +336,8 @@ impl Job {
     /// For the event: what sort of backup it is, where there are two.
     fn sort(&self, entry: &Catalogue) -> String {
         match (&entry.parent, self.full_because.get()) {
-            (Some(parent), _) => format!("an increment of {parent}, "),
-            (None, Some(why)) => format!("a full one ({why}), "),
+            (Some(parent), _) => format!("incremental backup based on {parent}, "),
+            (None, Some(why)) => format!("full backup ({why}), "),
             (None, None) => String::new(),
         }
     }
@@ -363,10 +364,10 @@ impl Job {
             tracing::info!(
                 backup = self.id,
                 why,
-                "the increment cannot begin; a checkpoint is made for it"
+                "could not start incremental backup; requesting a checkpoint"
             );
             if standby && let Err(error) = self.switch_wal(true).await {
-                tracing::info!(error, "the primary makes no checkpoint");
+                tracing::info!(error, "could not run a checkpoint on the primary");
             }
             tokio::time::sleep(increments::REPLAY).await;
             source.checkpoint().await?;
@@ -392,11 +393,11 @@ impl Job {
                 // The next one must not wait behind it.
                 Awaited::Never(why) => {
                     let next = match self.claimed {
-                        Some(_) => "another one is taken in its place",
-                        None => "take another one",
+                        Some(_) => "a new backup will be taken automatically",
+                        None => "take a new backup",
                     };
                     return Err(format!(
-                        "backup {} can never be restored: {why}; {next}",
+                        "backup \"{}\" can never be restored: {why}; {next}",
                         entry.id
                     ));
                 }
@@ -404,8 +405,9 @@ impl Job {
             // One that was ordered stays with its node: another attempt would copy everything again.
             if begun.elapsed() >= WAL_WITHIN && self.claimed.is_none() {
                 return Err(format!(
-                    "the data is safe in the repository, and the WAL that it needs is not: {} to {} are not archived in \
-                     {repository}. See `pgctl wal status`; the backup is complete once they are",
+                    "backup data is stored, but required WAL segments {} to {} are not archived in \
+                     repository \"{repository}\". The backup becomes complete when they are archived. See \
+                     \"pgctl wal status\".",
                     hole.first, hole.last
                 ));
             }
@@ -414,7 +416,7 @@ impl Job {
                 if let Err(error) = self.switch_wal(false).await {
                     tracing::info!(
                         error,
-                        "the primary's segment is not closed early; it is waited for"
+                        "could not switch WAL on the primary; waiting for the segment to be archived"
                     );
                 }
             }
@@ -467,7 +469,7 @@ impl Job {
                     backup = self.id,
                     bytes = entry.bytes,
                     stored = entry.stored_bytes,
-                    "the base backup is complete"
+                    "base backup completed"
                 );
                 "done".clone_into(&mut progress.phase);
                 progress.message = String::new();
@@ -484,7 +486,7 @@ impl Job {
                 });
             }
             Err(error) => {
-                tracing::error!(backup = self.id, error, "the base backup failed");
+                tracing::error!(backup = self.id, error, "base backup failed");
                 "failed".clone_into(&mut progress.phase);
                 progress.message = error;
                 progress.outcome = Some(BackupOutcome {

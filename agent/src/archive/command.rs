@@ -14,12 +14,13 @@ pub fn socket_path(socket_dir: &Path, port: u16) -> PathBuf {
 /// # Errors
 /// It is not there: nothing would ever be archived.
 pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
-    let own = std::env::current_exe()
-        .map_err(|error| format!("it is not known where the agent's program is: {error}"))?;
+    let own =
+        std::env::current_exe().map_err(|error| format!("could not locate the agent executable: {error}"))?;
     let helper = own.with_file_name("pgctl-wal");
     if !helper.is_file() {
         return Err(format!(
-            "{} is not there, and the server needs it to archive: install it beside the agent",
+            "executable \"{}\" is required for WAL archiving but does not exist; install it in the same \
+             directory as pgctl-agent",
             helper.display()
         ));
     }

@@ -170,14 +170,17 @@ impl Door {
         let (door, line, known) = (Arc::clone(self), line.clone(), Arc::clone(known));
         // By itself, so that whoever waits can go on without it; the lock lets nobody else try meanwhile.
         let opening = tokio::spawn(async move {
+            let starting = (known.sight)().cluster_id.is_empty();
             let opened = try_open(&door.config, &known, &line).await;
             *door.trouble() = opened
                 .as_ref()
                 .err()
                 .map(|error| (Instant::now(), error.to_string()));
             door.slow.store(false, Ordering::Relaxed);
-            if let Err(error) = &opened {
-                tracing::error!(repository = door.config.name, %error, "the repository cannot be used; WAL stays where it is");
+            if starting && let Err(error) = &opened {
+                tracing::info!(repository = door.config.name, %error, "repository is not open yet");
+            } else if let Err(error) = &opened {
+                tracing::error!(repository = door.config.name, %error, "could not open repository; unarchived WAL remains in pg_wal");
             }
             let opened = opened?;
             *open = Some(opened.clone());
@@ -205,11 +208,12 @@ impl Door {
                 Ok(true) => {
                     tracing::warn!(
                         repository,
-                        "the data key of its WAL was gone, and is there again: who deletes there?"
+                        "restored the missing WAL data key; check what is deleting objects from the \
+                         repository"
                     );
                 }
                 Err(error @ Error::NotThisOne { .. }) => {
-                    tracing::warn!(repository, %error, "the repository is opened anew");
+                    tracing::warn!(repository, %error, "reopening repository");
                     *door.open.lock().await = None;
                 }
                 // Whoever uses it is told.
@@ -227,7 +231,8 @@ impl Door {
     fn still_opening(&self) -> Error {
         Error::NotThisOne {
             repository: self.config.name.clone(),
-            why: "it is being opened, and its store does not answer: is it reachable?".to_owned(),
+            why: "storage has not responded while opening the repository; check that it is reachable"
+                .to_owned(),
         }
     }
 
@@ -252,12 +257,12 @@ async fn try_open(config: &RepositoryConfig, known: &Known, line: &Line) -> Resu
     if owner.cluster_id.is_empty() {
         return Err(Error::NotThisOne {
             repository: name.clone(),
-            why: "this agent does not know its cluster yet".to_owned(),
+            why: "the agent has not loaded its cluster ID yet".to_owned(),
         });
     }
     claim(&plain, line, &owner).await?;
     let wal = plain.for_wal(line).await?;
-    tracing::info!(repository = name, id = plain.id(), "the repository is open");
+    tracing::info!(repository = name, id = plain.id(), "opened repository");
     Ok(Opened {
         wal,
         plain,

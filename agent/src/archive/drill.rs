@@ -10,6 +10,7 @@ use crate::wall_time::stamp;
 use agent_core::cluster::{ClusterState, Drilled, DutyKind};
 use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
+use agent_core::units::{Size, Span};
 use repository::{
     Inventory, Line, Plan, RecoveryOrder, Repository, Target, backups, chain, inventory, restore_into,
     show_time, sizes,
@@ -116,7 +117,7 @@ pub(super) async fn run(
     };
     let waiting = Arc::clone(&archive.drilling).lock_owned();
     let Ok(alone) = tokio::time::timeout(TURN_WITHIN, waiting).await else {
-        "another drill is under way on this node".clone_into(&mut evidence.error);
+        "another restore drill is running on this node".clone_into(&mut evidence.error);
         return evidence;
     };
     let mut kept_in = None;
@@ -142,14 +143,14 @@ pub(super) async fn run(
             Err(error) => Err(error),
         };
         if let Err(error) = kept {
-            tracing::warn!(error, "what the drill found could not be kept in the repository");
+            tracing::warn!(error, "could not save the restore drill result in the repository");
         }
     }
     tracing::info!(
         drill = id,
         succeeded = evidence.succeeded,
         error = evidence.error,
-        "the drill is over"
+        "restore drill finished"
     );
     evidence
 }
@@ -185,13 +186,13 @@ impl Evidence {
         let until = self.reached_unix_ms.and_then(|at| i64::try_from(at).ok());
         let until = until.map_or_else(String::new, |at| format!(" ({})", show_time(at)));
         format!(
-            "the {} backup {} of {} restored in {} ms and recovered in {} ms to {}{until} on timeline {}; pg_verifybackup: {}; \
-             pg_amcheck: {}",
+            "the {} backup {} of {} restored in {} and recovered in {} to {}{until} on timeline {}; \
+             pg_verifybackup: {}; pg_amcheck: {}",
             self.which,
             self.backup,
             self.repository,
-            self.restore_ms,
-            self.recovery_ms,
+            Span(Duration::from_millis(self.restore_ms)),
+            Span(Duration::from_millis(self.recovery_ms)),
             self.reached_lsn,
             self.timeline,
             self.verified,
@@ -222,7 +223,7 @@ async fn hold(
     let repository = match (usable.into_iter().next(), trouble) {
         (Some(repository), _) => repository,
         (None, Some(error)) => return Err(error.to_string()),
-        (None, None) => return Err("there is no repository".to_owned()),
+        (None, None) => return Err("no repository is available".to_owned()),
     };
     repository.name().clone_into(&mut evidence.repository);
     *kept_in = Some((repository.clone(), line.clone()));
@@ -230,7 +231,7 @@ async fn hold(
     let entries = backups(&repository, &line).await.map_err(said)?;
     let (plan, expected) = choose(&entries, &there, which, rand::random_range)?;
     let entry = entries.iter().find(|entry| entry.id == plan.backup);
-    let entry = entry.ok_or("the plan names a backup that is not there")?;
+    let entry = entry.ok_or("the backup in the restore plan does not exist")?;
     evidence.backup.clone_from(&entry.id);
     evidence.timeline = plan.timeline.0;
     evidence.wal_segments = plan.segments;
@@ -239,7 +240,7 @@ async fn hold(
         evidence.target_lsn = lsn.to_string();
     }
     let mut scratch = Scratch::make(&archive.config, alone)?;
-    let parts = chain(&entries, &entry.id).ok_or("the backup that it is an increment of is not there")?;
+    let parts = chain(&entries, &entry.id).ok_or("a parent of the incremental backup is missing")?;
     let bytes = parts.iter().map(|part| part.bytes).sum();
     check_room(&scratch.data(), bytes, &plan, &there)?;
     let places = scratch.places(&sizes(&parts).1)?;
@@ -270,12 +271,10 @@ async fn hold(
     let begun = Instant::now();
     let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
     evidence.reached_lsn.clone_from(&reached);
-    let lsn: Lsn = reached
-        .parse()
-        .map_err(|_| format!("{reached:?} is no position"))?;
+    let lsn: Lsn = reached.parse().map_err(|_| format!("invalid LSN {reached:?}"))?;
     if lsn < expected {
         return Err(format!(
-            "it was recovered to {lsn} only, {expected} had to be reached"
+            "recovery ended at {lsn}, before the required LSN {expected}"
         ));
     }
     check_epoch(archive, &server, lsn, evidence).await?;
@@ -307,8 +306,10 @@ fn check_room(place: &Path, bytes: u64, plan: &Plan, there: &Inventory) -> Resul
         .saturating_add(SPARE);
     if free < needed {
         return Err(format!(
-            "there is no room: {needed} bytes are needed on the volume of {}, {free} are free",
-            place.display()
+            "not enough free disk space on the volume of \"{}\": {} required, {} available",
+            place.display(),
+            Size(needed),
+            Size(free)
         ));
     }
     Ok(())
@@ -373,7 +374,8 @@ async fn check_epoch(
     let found: u64 = evidence.newest_epoch.parse().unwrap_or(0);
     match (archive.sight)().promotion {
         Some((epoch, lsn)) if lsn <= reached && found < epoch => Err(format!(
-            "the row of epoch {epoch}, written before {lsn}, is not there: the newest is of epoch {found}"
+            "restored table \"pgctl.epochs\" has no row for epoch {epoch}, written before {lsn}; its latest \
+             epoch is {found}"
         )),
         _ => Ok(()),
     }

@@ -4,6 +4,7 @@
 use super::dumps::{client, conninfo, now_ms};
 use super::in_place::free_bytes;
 use super::{Archive, ArchiveConfig, scratch};
+use agent_core::units::Size;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use repository::{Dump, DumpFormat, DumpWriter, Line, Repository, write_folder};
@@ -52,7 +53,7 @@ impl Drop for Folder {
         // It may be large, and this may run where nothing may wait.
         std::thread::spawn(move || {
             if let Err(error) = std::fs::remove_dir_all(&path) {
-                tracing::warn!(%error, folder = %path.display(), "it goes at the next start of the agent");
+                tracing::warn!(%error, folder = %path.display(), "could not remove temporary dump directory; will retry at the next agent start");
             }
         });
     }
@@ -82,7 +83,7 @@ pub(super) async fn take(
     let _turn = archive
         .dumping
         .try_lock()
-        .map_err(|_| "another dump with several connections is under way on this node: wait for it")?;
+        .map_err(|_| "another parallel dump is running on this node; wait for it to finish")?;
     let beside = archive.config.data_dir.parent().unwrap_or(Path::new("/"));
     check_room(archive, beside, &of.database).await?;
     let folder = Folder::make(&archive.config)?;
@@ -113,7 +114,7 @@ pub(super) async fn take(
             Ok(status) => break status.map_err(|error| error.to_string())?,
             Err(_) if free_bytes(beside)? < SPARE / 2 => {
                 return Err(format!(
-                    "the volume of {} gets full, and the server needs room: take it with one job",
+                    "dump canceled because the volume of \"{}\" is almost full; retry with --jobs 1",
                     beside.display()
                 ));
             }
@@ -141,14 +142,18 @@ async fn check_room(archive: &Archive, beside: &Path, database: &str) -> Result<
     let size = match scratch::run(command).await? {
         Some((true, said)) => said.trim().parse::<u64>().map_err(|_| said.trim().to_owned())?,
         Some((false, said)) => return Err(format!("psql: {}", said.trim())),
-        None => return Err("psql is not installed beside the server: take it with one job".to_owned()),
+        None => {
+            return Err("psql is not installed with the PostgreSQL binaries; retry with --jobs 1".to_owned());
+        }
     };
     let (needed, free) = (size.saturating_add(SPARE), free_bytes(beside)?);
     if free < needed {
         return Err(format!(
-            "there is no room for the dump beside the data directory: {needed} bytes are needed on the volume of {}, {free} \
-             are free; take it with one job, which needs none",
-            beside.display()
+            "not enough free disk space for a parallel dump on the volume of \"{}\": {} required, {} \
+             available; retry with --jobs 1, which needs no local space",
+            beside.display(),
+            Size(needed),
+            Size(free)
         ));
     }
     Ok(())

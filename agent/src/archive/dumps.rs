@@ -2,6 +2,7 @@
 
 use super::{Archive, dump_folder};
 use crate::wall_time::stamp;
+use agent_core::units::Size;
 use proto::archive::{DumpEntry, DumpProgress};
 use repository::{Dump, DumpWriter, Line, Repository, forget_dumps};
 use std::path::PathBuf;
@@ -71,12 +72,12 @@ pub(super) async fn claimed(
     let mut done = Vec::new();
     take_all(&archive, &asked, &tell, &mut done).await?;
     let stored: u64 = done.iter().map(|dump| dump.stored_bytes).sum();
-    let mut said = format!("{} dumps, {stored} bytes stored", done.len());
+    let mut said = format!("{} dumps, {} stored", done.len(), Size(stored));
     if keep > 0 {
         let gone = forget(&archive, keep).await;
         said += &gone.map_or_else(
-            |error| format!("; older ones could not be deleted: {error}"),
-            |gone| format!("; {gone} older ones deleted"),
+            |error| format!("; could not delete older dumps: {error}"),
+            |gone| format!("; {gone} older dumps deleted"),
         );
     }
     Ok(said)
@@ -145,7 +146,7 @@ async fn take_all(
             take(archive, &repositories, &line, of, told).await
         };
         let dump = dump.map_err(|error| format!("{label}: {error}"))?;
-        tracing::info!(dump = dump.id, bytes = dump.bytes, "the dump is complete");
+        tracing::info!(dump = dump.id, bytes = dump.bytes, "dump completed");
         done.push(DumpEntry {
             id: dump.id,
             database: dump.database,
@@ -183,7 +184,7 @@ async fn take(
         .spawn()
         .map_err(|error| error.to_string())?;
     let (Some(mut output), Some(mut errors)) = (child.stdout.take(), child.stderr.take()) else {
-        return Err("the program has no output".to_owned());
+        return Err("could not capture the output of the dump program".to_owned());
     };
     let said = tokio::spawn(async move {
         let mut said = String::new();
@@ -222,7 +223,11 @@ async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
     match super::scratch::run(command).await? {
         Some((true, said)) => Ok(said.lines().map(str::to_owned).collect()),
         Some((false, said)) => Err(format!("psql: {}", said.trim())),
-        None => Err("psql is not installed beside the server: name the databases".to_owned()),
+        None => Err(
+            "could not list databases: psql is not installed with the PostgreSQL binaries; specify the \
+             databases to dump"
+                .to_owned(),
+        ),
     }
 }
 

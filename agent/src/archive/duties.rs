@@ -68,11 +68,11 @@ pub(super) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>, i
                 continue;
             }
             if duty.incarnation != incarnation {
-                let why = "its agent was restarted meanwhile".to_owned();
+                let why = "the agent was restarted during the job".to_owned();
                 end(&consensus, &state, duty, Err(why)).await;
                 continue;
             }
-            tracing::info!(duty = duty.id, attempt = duty.attempt, "scheduled work begins");
+            tracing::info!(duty = duty.id, attempt = duty.attempt, "starting scheduled job");
             let work = begin(&archive, &consensus, &state, duty.clone());
             let held = state.holder == Some(me);
             works.insert(
@@ -111,9 +111,9 @@ async fn settle(
         let claimed = state.duties.running.get(&kind);
         let ours = claimed.is_some_and(|duty| duty.id == work.duty.id && duty.node == me);
         let stop = if !ours {
-            Some("it was taken from this node")
+            Some("the job is no longer assigned to this node")
         } else if (state.holder == Some(me)) != work.held && !kind.needs_no_server() {
-            Some("this node has another role now")
+            Some("the role of this node changed")
         } else if state.maintenance.contains(&me) || state.fenced.contains_key(&me) {
             Some("this node was taken out of service")
         } else {
@@ -124,7 +124,7 @@ async fn settle(
                 work.task.abort();
                 // What it holds (a program that copies, a scratch directory) is let go before anybody is told.
                 let _ = (&mut work.task).await;
-                tracing::warn!(duty = work.duty.id, why, "scheduled work is broken off");
+                tracing::info!(duty = work.duty.id, why, "scheduled job canceled");
                 work.ended = Some(Err(why.to_owned()));
             } else if work.task.is_finished() {
                 let joined = (&mut work.task).await;
@@ -215,7 +215,9 @@ async fn seal(consensus: Arc<dyn Consensus>, duty: Duty) -> Result<(), String> {
         match consensus.propose(command.clone(), PROPOSAL).await {
             Ok(_) => return Ok(()),
             Err(ProposeError::Rejected(rejected)) => return Err(rejected.to_string()),
-            Err(error) => tracing::warn!(%error, "the cluster could not be asked yet"),
+            Err(error) => {
+                tracing::warn!(%error, "could not confirm the job assignment with the cluster; retrying")
+            }
         }
         tokio::time::sleep(AGAIN).await;
     }
@@ -245,7 +247,7 @@ async fn end(consensus: &Arc<dyn Consensus>, state: &ClusterState, duty: &Duty, 
     match consensus.propose(command, PROPOSAL).await {
         Ok(_) | Err(ProposeError::Rejected(_)) => true,
         Err(error) => {
-            tracing::warn!(%error, "the end of scheduled work could not be told yet");
+            tracing::info!(%error, "could not report the scheduled job's result to the cluster; retrying");
             false
         }
     }
@@ -273,6 +275,6 @@ pub(super) async fn done_by_hand(
     };
     let command = Command::Duty(Box::new(DutyChange::End { record }));
     if let Err(error) = consensus.propose(command, PROPOSAL).await {
-        tracing::warn!(%error, "the cluster could not be told");
+        tracing::warn!(%error, "could not report the manual job's result to the cluster");
     }
 }

@@ -13,6 +13,7 @@ use super::sight::Sight;
 use crate::ports::BackupSource;
 use crate::wall_time::stamp;
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
+use agent_core::units::Span;
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt, Shared};
 use futures::stream::FuturesUnordered;
@@ -42,19 +43,19 @@ const USELESS_AFTER: u32 = 3;
 pub(super) enum FetchError {
     #[error(transparent)]
     Repository(#[from] Error),
-    #[error("this node's data directory cannot be read yet")]
+    #[error("data directory of this node is not readable yet")]
     NoIdentity,
-    #[error("this node follows no primary now: its WAL stays as it is")]
+    #[error("WAL is not fetched while this node follows no primary")]
     FollowsNobody,
-    #[error("it is to be streamed; the archive is asked if that fails")]
+    #[error("streaming replication is tried before the WAL archive")]
     StreamFirst,
-    #[error("it is being looked for")]
+    #[error("WAL fetch is in progress")]
     BeingFetched,
-    #[error("it did not come within {0:?}")]
+    #[error("WAL fetch timed out after {}", Span(*.0))]
     Late(Duration),
-    #[error("where it belongs is not known yet: a later timeline was reserved, and has not begun")]
+    #[error("timeline history is not known yet: a later timeline is reserved but has not started")]
     NotKnownYet,
-    #[error("it was given up half way")]
+    #[error("WAL fetch was interrupted")]
     GivenUp,
 }
 
@@ -336,7 +337,11 @@ impl Fetcher {
             Err(error) => {
                 let text = format!("{name}: {error}");
                 if tally.error != text {
-                    tracing::warn!(file = %name, %error, "WAL for the server could not be fetched");
+                    if matches!(**error, FetchError::Repository(_) | FetchError::Late(_)) {
+                        tracing::warn!(file = %name, %error, "could not fetch WAL file");
+                    } else {
+                        tracing::info!(file = %name, %error, "WAL fetch postponed");
+                    }
                     tally.error = text;
                 }
             }
@@ -407,7 +412,7 @@ impl Fetcher {
                 }
                 Some((repository, Err(error))) if error.is_missing() => without.push(repository.clone()),
                 Some((repository, Err(error))) => {
-                    tracing::warn!(file = %name, %error, "looking in the next repository");
+                    tracing::warn!(file = %name, %error, "could not read WAL file; trying the next repository");
                     if matches!(error, Error::Damaged { .. }) {
                         without.push(repository.clone());
                     }
@@ -432,10 +437,10 @@ impl Fetcher {
                         %segment,
                         repository = repository.name(),
                         from = source.name(),
-                        "mended: it was damaged or missing there; see quarantine/verify"
+                        "repaired a damaged or missing WAL segment; see quarantine/verify"
                     ),
                     Ok(false) => {}
-                    Err(error) => tracing::warn!(%segment, %error, "could not be mended"),
+                    Err(error) => tracing::warn!(%segment, %error, "could not repair WAL segment"),
                 }
             });
         }

@@ -148,19 +148,20 @@ pub(super) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
                 {
                     tracing::warn!(
                         error,
-                        "the WAL that was given up cannot be noted in every repository yet"
+                        "could not record discarded WAL in every repository; retrying"
                     );
                 }
             }
             Err(error) => tracing::error!(
                 error,
-                "what was given up cannot be read: nothing is given up meanwhile, whatever waits"
+                "could not read the list of discarded WAL segments; wal_queue_max_bytes is not enforced \
+                 until it is readable, so monitor free disk space in pg_wal"
             ),
         }
         if let Some(path) = archive.pusher.ledger().damaged()
             && let Err(error) = tell_of_damage(&archive, &consensus, &path).await
         {
-            tracing::error!(error, "the list of WAL that was given up is damaged");
+            tracing::error!(error, "list of discarded WAL segments is damaged");
         }
         drop(archive);
         tokio::time::sleep(EVERY).await;
@@ -169,7 +170,8 @@ pub(super) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
 
 async fn tell(archive: &Archive, consensus: &Arc<dyn Consensus>, more: u64, names: &[String]) -> bool {
     let text = format!(
-        "{}: {more} segments were given up unarchived, as wal_queue_max_bytes orders, {} the last",
+        "{}: discarded {more} unarchived WAL segments because wal_queue_max_bytes was exceeded; the last \
+         was {}",
         archive.config.node,
         names.last().map_or("", String::as_str)
     );
@@ -189,13 +191,13 @@ async fn tell_of_damage(
     path: &Path,
 ) -> Result<(), String> {
     let why = format!(
-        "{}: its list of WAL that was given up unarchived is damaged ({}), so segments may be missing in the archive that \
-         nobody names: see `pgctl wal holes`",
+        "{}: list of discarded WAL segments \"{}\" is damaged, so the WAL archive may have unrecorded gaps; \
+         see \"pgctl wal holes\"",
         archive.config.node,
         path.with_file_name(TOLD).display()
     );
     if !order_backup(consensus, why.clone()).await {
-        return Err("the cluster cannot be told yet".to_owned());
+        return Err("could not request a full backup".to_owned());
     }
     let noted = propose(consensus, |at| Command::Note {
         kind: "wal-given-up".to_owned(),
@@ -203,7 +205,7 @@ async fn tell_of_damage(
         at,
     });
     if !noted.await {
-        return Err("the cluster cannot be told yet".to_owned());
+        return Err("could not record the cluster event".to_owned());
     }
     let told = archive.pusher.ledger().damage_was_told();
     told.map_err(|error| format!("{}: {error}", path.display()))
@@ -225,7 +227,7 @@ async fn settle(archive: &Archive, consensus: &Arc<dyn Consensus>, names: Vec<St
             node: archive.config.node.clone(),
             segments,
             at_ms: i64::try_from(stamp().0).unwrap_or(i64::MAX),
-            why: "more than wal_queue_max_bytes waited to be archived".to_owned(),
+            why: "unarchived WAL exceeded wal_queue_max_bytes".to_owned(),
         };
         note_given_up(repository, &line, &what)
             .await
@@ -233,11 +235,11 @@ async fn settle(archive: &Archive, consensus: &Arc<dyn Consensus>, names: Vec<St
     }
     if missing > 0 {
         let why = format!(
-            "{missing} segments are missing in the archive: {} has given them up",
+            "{missing} segments are missing from the WAL archive: discarded by {}",
             archive.config.node
         );
         if !order_backup(consensus, why).await {
-            return Err("the cluster cannot be told".to_owned());
+            return Err("could not request a full backup".to_owned());
         }
     }
     let removed = archive.pusher.ledger().remove(&names);
@@ -263,7 +265,7 @@ pub(super) async fn propose(
     match consensus.propose(command(stamp()), PROPOSAL).await {
         Ok(_) => true,
         Err(error) => {
-            tracing::warn!(%error, "the cluster could not be told yet");
+            tracing::warn!(%error, "could not update the cluster state");
             false
         }
     }

@@ -7,6 +7,7 @@ use crate::wall_time::stamp;
 use agent_core::cluster::{ClusterState, Command, RestoreAct, RestorePoint, RestoreTarget};
 use agent_core::ids::RequestId;
 use agent_core::pg::{SystemId, TimelineId};
+use agent_core::units::Size;
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
 use repository::{
     Catalogue, Forecast, Inventory, Line, Placed, Plan, RecoveryOrder, Repository, Tablespace, Target, Wish,
@@ -32,7 +33,10 @@ impl Archive {
     ) -> Result<Way, String> {
         let line = Line::new(&self.config.cluster, of);
         let (usable, trouble) = self.doors.usable(&line).await;
-        let mut why = trouble.map_or_else(|| "no repository is there".to_owned(), |error| error.to_string());
+        let mut why = trouble.map_or_else(
+            || "no repository is available".to_owned(),
+            |error| error.to_string(),
+        );
         for opened in usable {
             match plan_with(&opened.plain, &line, major, target).await {
                 Ok(found) => {
@@ -81,11 +85,11 @@ impl Archive {
                     .map(|path| path.display().to_string())
                     .collect();
                 return Err(format!(
-                    "there is no room for the restored data beside the old ones: {} bytes are needed on the volume of \
-                     {}, {} are free",
-                    room.needed_bytes,
+                    "not enough free disk space to restore next to the existing data: {} required on the \
+                     volume of {}, {} available",
+                    Size(room.needed_bytes),
                     places.join(", "),
-                    room.free_bytes
+                    Size(room.free_bytes)
                 ));
             }
         }
@@ -112,10 +116,10 @@ impl Way {
     fn lines(&self) -> Vec<String> {
         let spaces = self.places.iter().map(|place| {
             format!(
-                "tablespace {} at {}, {} MiB",
+                "tablespace {} at {}, {}",
                 place.oid,
                 place.to.display(),
-                place.bytes >> 20
+                Size(place.bytes)
             )
         });
         self.planned.lines.iter().cloned().chain(spaces).collect()
@@ -166,12 +170,12 @@ async fn plan_with(
     let planned = plan_by_wal(repository, line, &entries, &there, &wish, |_| ()).await;
     let planned = planned.map_err(|error| error.to_string())?;
     let chain = chain(&entries, &planned.backup);
-    let chain = chain.ok_or_else(|| format!("backup {} is not there any more", planned.backup))?;
+    let chain = chain.ok_or_else(|| format!("backup \"{}\" no longer exists", planned.backup))?;
     let (bytes, tablespaces) = sizes(&chain);
-    let entry = chain.last().ok_or("the plan names no backup")?;
+    let entry = chain.last().ok_or("restore plan contains no backup")?;
     if let Some(major) = major.filter(|major| *major != entry.server_version / 10_000) {
         return Err(format!(
-            "backup {} is of PostgreSQL {}, the servers are of {major}",
+            "backup \"{}\" is from PostgreSQL {}, but the cluster runs PostgreSQL {major}",
             entry.id,
             entry.server_version / 10_000
         ));
@@ -186,8 +190,8 @@ async fn plan_with(
     if matches!(point, Target::Xid(_) | Target::Name(_)) {
         if target.backup.is_none() && planned.target_at.is_none() {
             lines.push(
-                "MISSING   the target is in no WAL that is archived since the oldest backup: it is found only if it was written \
-                 since the last segment was archived"
+                "MISSING   the target is not in the WAL archived since the oldest backup; recovery can \
+                 reach it only if it was written after the last archived segment"
                     .to_owned(),
             );
         }
@@ -233,31 +237,31 @@ fn settings(target: &RestoreTarget, planned: &Plan) -> Vec<(String, String)> {
 }
 
 fn describe(planned: &Plan, entry: &Catalogue, there: &Inventory) -> Vec<String> {
-    let megabytes = entry.bytes >> 20;
     let mut lines = vec![
         format!(
-            "backup    {} of {}, ended {}, {megabytes} MiB",
+            "backup    {} of {}, ended {}, {}",
             entry.id,
             entry.node,
-            show_time(entry.ended_ms)
+            show_time(entry.ended_ms),
+            Size(entry.bytes)
         ),
         format!("timeline  {}", planned.line(there)),
         format!(
-            "WAL       {} segments of {} MiB at most, up to {}",
+            "WAL       at most {} segments of {}, up to {}",
             planned.segments,
-            there.segment_bytes >> 20,
+            Size(there.segment_bytes),
             planned.reach
         ),
     ];
     if let Some(ms) = planned.reach_ms {
         lines.push(format!(
-            "          archived until {}; what was written since is taken from the node's own data",
+            "          archived until {}; later WAL is read from the node's data directory",
             show_time(ms)
         ));
     }
     lines.extend(planned.holes.iter().map(|hole| {
         format!(
-            "MISSING   {} to {}: what comes after is out of reach",
+            "MISSING   {} to {}: recovery cannot continue past this gap",
             hole.first, hole.last
         )
     }));
@@ -265,8 +269,13 @@ fn describe(planned: &Plan, entry: &Catalogue, there: &Inventory) -> Vec<String>
 }
 
 fn target_of(wire: Option<RestoreClusterTarget>) -> Result<RestoreTarget, Status> {
-    let wire = wire.ok_or_else(|| Status::invalid_argument("the target is missing"))?;
-    let odd = || Status::invalid_argument(format!("{:?} is no {}", wire.value, wire.kind));
+    let wire = wire.ok_or_else(|| Status::invalid_argument("no recovery target specified"))?;
+    let odd = || {
+        Status::invalid_argument(format!(
+            "invalid recovery target {:?} of type {:?}",
+            wire.value, wire.kind
+        ))
+    };
     let point = match wire.kind.as_str() {
         "immediate" => RestorePoint::Immediate,
         "time" => RestorePoint::Time(wire.value.parse().map_err(|_| odd())?),
@@ -307,7 +316,7 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
     let mut reply = RestoreClusterReply {
         last: last.unwrap_or_default(),
         applied_index,
-        next: "pgctl restore --in-place --preview --to-time ...".to_owned(),
+        next: "Preview a restore with \"pgctl restore --in-place --preview --to-time ...\".".to_owned(),
         ..RestoreClusterReply::default()
     };
     let Some(running) = &state.restores.running else {
@@ -327,12 +336,14 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
     }
     reply.next = match (reply.phase.as_str(), reply.trouble.is_empty()) {
         ("inspecting", _) => {
-            "read it on that node; then pgctl restore --commit, --step with another target, or --abort"
+            "Inspect the restored data on that node. Then run \"pgctl restore --commit\", \"pgctl restore \
+             --step\" with another target, or \"pgctl restore --abort\"."
         }
         (_, false) => {
-            "it is tried again; mend what it says, or pgctl restore --step with another target, or --abort"
+            "The step is retried automatically. Fix the reported error, or run \"pgctl restore --step\" \
+             with another target, or \"pgctl restore --abort\"."
         }
-        _ => "wait; pgctl restore --abort puts everything back as it was",
+        _ => "Wait for the restore, or run \"pgctl restore --abort\" to revert it.",
     }
     .to_owned();
     reply
@@ -373,10 +384,16 @@ pub(super) async fn answer(
         "abort" => RestoreAct::Abort {
             why: "by an operator".to_owned(),
         },
-        other => return Err(Status::invalid_argument(format!("{other:?} is no order"))),
+        other => {
+            return Err(Status::invalid_argument(format!(
+                "unrecognized restore action {other:?}"
+            )));
+        }
     };
     if !(1..=100).contains(&request.request.len()) {
-        return Err(Status::invalid_argument("a request's id has 1 to 100 characters"));
+        return Err(Status::invalid_argument(
+            "request ID must be 1 to 100 characters long",
+        ));
     }
     let command = Command::Restore {
         request: Some(RequestId(request.request)),
@@ -391,19 +408,19 @@ pub(super) async fn answer(
                 Code::FailedPrecondition,
                 "restore-refused",
                 rejected.to_string(),
-                "pgctl restore --status",
+                "Check \"pgctl restore --status\".",
             ),
             ProposeError::Unknown { .. } => refuse(
                 Code::Unknown,
                 "outcome-unknown",
                 error.to_string(),
-                "pgctl restore --status",
+                "Check \"pgctl restore --status\".",
             ),
             error => refuse(
                 Code::Unavailable,
                 "no-raft-leader",
                 error.to_string(),
-                "pgctl status",
+                "Check \"pgctl status\".",
             ),
         })?;
     Ok(status(consensus.as_ref()))
@@ -421,24 +438,34 @@ async fn check(
         cannot(
             "no-repository",
             "this node has no repository, or is a witness".to_owned(),
-            "choose another node with --node, or add [[archive.repositories]] to its node.toml",
+            "Choose another node with --node, or add [[archive.repositories]] to this node's node.toml.",
         )
     })?;
     let system_id = state.system_id.ok_or_else(|| {
         cannot(
             "no-database",
             "the cluster has no database yet".to_owned(),
-            "pgctl restore --into",
+            "Use \"pgctl restore --into\" instead.",
         )
     })?;
     let way = archive
         .plan_in_place(system_id, None, target)
         .await
-        .map_err(|why| cannot("no-plan", why, "see `pgctl backup list` and `pgctl wal holes`"))?;
+        .map_err(|why| {
+            cannot(
+                "no-plan",
+                why,
+                "Check \"pgctl backup list\" and \"pgctl wal holes\".",
+            )
+        })?;
     if room {
-        archive
-            .check_room(&way)
-            .map_err(|why| cannot("no-room", why, "make room, or choose another node with --node"))?;
+        archive.check_room(&way).map_err(|why| {
+            cannot(
+                "no-room",
+                why,
+                "Free disk space, or choose another node with --node.",
+            )
+        })?;
     }
     Ok(way)
 }

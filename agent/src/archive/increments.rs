@@ -37,9 +37,9 @@ pub(super) enum Extent {
 pub(super) fn scheduled(full_every: u32, ordered: bool, failed: bool) -> Extent {
     match usize::try_from(full_every) {
         Ok(0 | 1) | Err(_) => Extent::Full(None),
-        Ok(_) if ordered => Extent::Full(Some("it was ordered")),
+        Ok(_) if ordered => Extent::Full(Some("explicitly requested")),
         // Whatever was in the way of an increment might be again.
-        Ok(_) if failed => Extent::Full(Some("the attempt before it failed")),
+        Ok(_) if failed => Extent::Full(Some("the previous attempt failed")),
         Ok(chain_max) => Extent::Changes { chain_max },
     }
 }
@@ -57,7 +57,7 @@ pub(super) async fn base(
 ) -> Result<Result<Base, String>, Error> {
     if server_version < SINCE_VERSION {
         return Ok(Err(
-            "this server makes no increments, PostgreSQL 17 is the first that does".to_owned(),
+            "incremental backups require PostgreSQL 17 or later".to_owned()
         ));
     }
     let mut length = 0;
@@ -77,7 +77,7 @@ pub(super) async fn base(
     let (Some(newest), Some(repository)) = (common.as_ref().and_then(|fit| fit.last()), repositories.first())
     else {
         return Ok(Err(
-            "the repositories have no complete backup of this timeline that stays".to_owned(),
+            "no complete, unexpired backup of this timeline exists in every repository".to_owned(),
         ));
     };
     if length >= chain_max {

@@ -30,7 +30,8 @@ impl KnownIds {
         match std::fs::read(&self.path) {
             Ok(json) => serde_json::from_slice(&json).map_err(|error| {
                 failed(std::io::Error::other(format!(
-                    "it is damaged ({error}); see that every repository is mounted (`pgctl repo inspect`), then remove the file"
+                    "file is damaged ({error}); check that every repository is mounted (\"pgctl repo \
+                     inspect\"), then remove the file"
                 )))
             }),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(BTreeMap::new()),

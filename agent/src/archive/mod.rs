@@ -172,7 +172,7 @@ impl Archive {
         let of_dump = dump_folder::place(&config);
         runtime.spawn_blocking(move || match std::fs::remove_dir_all(&of_dump) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(%error, folder = %of_dump.display(), "what a dump has left could not be removed");
+                tracing::warn!(%error, folder = %of_dump.display(), "could not remove leftover temporary dump directory");
             }
             _ => {}
         });
@@ -180,7 +180,10 @@ impl Archive {
             let _turn = turn.blocking_lock();
             // Of an agent that was killed in the middle of a drill.
             if let Err(error) = scratch::clear(&left) {
-                tracing::warn!(error, "scratch space of an earlier drill could not be cleared");
+                tracing::warn!(
+                    error,
+                    "could not remove the temporary directory of an earlier restore drill"
+                );
             }
         });
         let doors = Arc::new(Doors::new(&config, Arc::clone(&sight)));
@@ -224,7 +227,7 @@ impl Archive {
     /// The database's line, by what its data directory says.
     fn line(&self) -> Result<Line, String> {
         let identity = self.source.identity();
-        let (system_id, _) = identity.ok_or("the data directory cannot be read")?;
+        let (system_id, _) = identity.ok_or("could not read the data directory")?;
         Ok(Line::new(&self.config.cluster, system_id))
     }
 

@@ -3,6 +3,7 @@
 use super::sight::Sight;
 use crate::links::Connector;
 use agent_core::pg::SystemId;
+use agent_core::units::Size;
 use proto::archive::FetchWalRequest;
 use proto::archive::archive_client::ArchiveClient;
 use repository::{WalFileContent, WalName};
@@ -48,7 +49,7 @@ impl Peers {
                 Ok(Ok(Some(content))) => return Some(content),
                 Ok(Ok(None)) => {}
                 Ok(Err(why)) => self.note_silent(peer, &why),
-                Err(_) => self.note_silent(peer, "no answer in time"),
+                Err(_) => self.note_silent(peer, "request timed out"),
             }
         }
         None
@@ -83,7 +84,7 @@ impl Peers {
         let (mut content, mut hash) = (Vec::new(), String::new());
         while let Some(piece) = pieces.message().await.map_err(said)? {
             if content.len() as u64 + piece.content.len() as u64 > LENGTH_MAX {
-                return Err(format!("it gives more than {LENGTH_MAX} bytes"));
+                return Err(format!("WAL file from peer exceeds {}", Size(LENGTH_MAX)));
             }
             content.extend_from_slice(&piece.content);
             if !piece.hash.is_empty() {
@@ -93,7 +94,7 @@ impl Peers {
         let file =
             WalFileContent::check(name, system_id, content.clone()).map_err(|error| error.to_string())?;
         if file.hash() != hash {
-            return Err(format!("{name} came damaged"));
+            return Err(format!("WAL file \"{name}\" was damaged in transit"));
         }
         Ok(Some(content))
     }
@@ -116,7 +117,7 @@ impl Peers {
     }
 
     fn note_silent(&self, peer: &str, why: &str) {
-        tracing::debug!(peer, why, "gives no WAL");
+        tracing::debug!(peer, why, "could not fetch WAL from peer");
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         silent.insert(peer.to_owned(), Instant::now());
     }

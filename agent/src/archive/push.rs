@@ -162,7 +162,14 @@ impl Pusher {
                     self.carry_on(broken);
                 }
                 self.lock_tally().failed(&error, now_ms);
-                tracing::warn!(file = %name, %error, "not archived; the server keeps it and asks again");
+                // These are expected while the agent starts or stops, or the primary changes.
+                let expected = matches!(*error, PushError::NotKnownYet { .. } | PushError::GivenUp)
+                    || (self.sight)().cluster_id.is_empty();
+                if expected {
+                    tracing::info!(file = %name, %error, "WAL archiving postponed");
+                } else {
+                    tracing::warn!(file = %name, %error, "could not archive WAL file; PostgreSQL keeps it and will retry");
+                }
                 Err(error)
             }
         }
@@ -194,12 +201,13 @@ impl Pusher {
                 tracing::error!(
                     file = %name,
                     %error,
-                    "given up: more than wal_queue_max_bytes waits. The archive has a hole here, and a full backup is ordered"
+                    "discarded WAL segment because wal_queue_max_bytes is exceeded; the WAL archive now has \
+                     a gap, and a full backup will be requested"
                 );
                 true
             }
             Ok(Err(error)) => {
-                tracing::error!(file = %name, %error, "not given up: that cannot be written down");
+                tracing::error!(file = %name, %error, "could not record WAL segment as discarded; keeping it");
                 false
             }
             Err(_) => false,
@@ -383,14 +391,14 @@ impl Pusher {
                     outcome = Stored::Written(bytes);
                     let (repository, node) = (repository.name(), &self.config.node);
                     let text = format!(
-                        "{node}: {name} lay damaged in repository {repository} and is put right; what lay there is in \
-                         quarantine/{node}"
+                        "{node}: repaired damaged WAL file \"{name}\" in repository \"{repository}\"; the \
+                         damaged copy is in quarantine/{node}"
                     );
                     tracing::warn!(file = %name, repository, "{text}");
                     self.lock_tally().mended.push(text);
                 }
                 Err(error @ Error::Different { .. }) => {
-                    tracing::error!(%error, "WAL differs from what is archived");
+                    tracing::error!(%error, "WAL file differs from the archived copy");
                     trouble = Some(error);
                 }
                 Err(error) => trouble = trouble.or(Some(error)),

@@ -91,7 +91,7 @@ impl Recovering {
             None => None,
             Some(given) => Some(Arc::new(Open {
                 order: serde_json::from_str(&given.order)
-                    .map_err(|error| format!("the order of the recovery cannot be read: {error}"))?,
+                    .map_err(|error| format!("could not parse the recovery plan: {error}"))?,
                 aside_wal: given.aside_wal,
                 round: given.round,
                 ahead: Mutex::default(),
@@ -144,7 +144,7 @@ impl Recovering {
             }
         }
         if let Err(error) = &fetched {
-            tracing::warn!(file = %name, %error, "the restored server waits for WAL");
+            tracing::warn!(file = %name, %error, "could not fetch WAL file; the restored server is waiting");
         }
         Some(fetched.map_err(|error| error.to_string()))
     }
@@ -211,8 +211,8 @@ pub(super) async fn tell_of_the_end(archive: Weak<Archive>, consensus: Arc<dyn C
             continue;
         }
         let why = format!(
-            "{}: all WAL that there is was replayed, {last} being the last, and the target is not in it: choose another \
-             one (pgctl restore --step), or pgctl restore --abort",
+            "{}: recovery target was not reached after replaying all available WAL (last segment: {last}); \
+             choose another target with \"pgctl restore --step\", or run \"pgctl restore --abort\"",
             archive.config.node
         );
         let act = RestoreAct::Trouble {
@@ -227,7 +227,9 @@ pub(super) async fn tell_of_the_end(archive: Weak<Archive>, consensus: Arc<dyn C
         };
         match consensus.propose(command, PROPOSAL).await {
             Ok(_) => told = now,
-            Err(error) => tracing::warn!(%error, "the cluster could not be told yet"),
+            Err(error) => {
+                tracing::warn!(%error, "could not report the restore error to the cluster; retrying")
+            }
         }
     }
 }
@@ -255,7 +257,7 @@ async fn planned_with(doors: &Doors, open: &Open) -> Result<Opened, Arc<Error>> 
         (None, Some(trouble)) => Err(Arc::new(trouble)),
         (None, None) => Err(Arc::new(Error::NotThisOne {
             repository: order.repository_id.clone(),
-            why: "the repository that this restore was planned with is not configured any more".to_owned(),
+            why: "the repository in the restore plan is no longer configured".to_owned(),
         })),
     }
 }

@@ -65,7 +65,7 @@ async fn missing_segments(archive: &Archive) -> Option<u64> {
                     .sum();
                 missing = Some(missing.unwrap_or(0) + here);
             }
-            Err(error) => tracing::warn!(%error, "could not look for holes in the archive"),
+            Err(error) => tracing::warn!(%error, "could not check the WAL archive for gaps"),
         }
     }
     missing

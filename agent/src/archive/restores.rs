@@ -33,8 +33,10 @@ impl Archive {
     ) -> Result<(), String> {
         let line = Line::new(&self.config.cluster, of);
         let (usable, trouble) = self.doors.usable(&line).await;
-        let mut trouble =
-            trouble.map_or_else(|| "no repository has it".to_owned(), |error| error.to_string());
+        let mut trouble = trouble.map_or_else(
+            || "backup not found in any repository".to_owned(),
+            |error| error.to_string(),
+        );
         for opened in usable {
             let entries = backups(&opened.plain, &line)
                 .await
@@ -46,11 +48,16 @@ impl Archive {
             let places = places(&entry, &place_tablespace)?;
             match restore_into(&opened.plain, &entry, &into, &places, |_| (), |_| Ok(())).await {
                 Ok(done) => {
-                    tracing::info!(backup = id, files = done.files, bytes = done.bytes, "restored");
+                    tracing::info!(
+                        backup = id,
+                        files = done.files,
+                        bytes = done.bytes,
+                        "restored backup"
+                    );
                     return Ok(());
                 }
                 Err(error) => {
-                    tracing::warn!(backup = id, %error, "restoring it from the next repository");
+                    tracing::warn!(backup = id, %error, "could not restore backup; trying the next repository");
                     trouble = error.to_string();
                     empty(&into).map_err(|error| format!("{}: {error}", into.display()))?;
                 }

@@ -42,7 +42,7 @@ impl Scratch {
         let socket = scratch.sockets().join(format!(".s.PGSQL.{PORT}"));
         if socket.as_os_str().len() > SOCKET_PATH_MAX {
             return Err(format!(
-                "{} is longer than the {SOCKET_PATH_MAX} bytes of a socket's path",
+                "Unix-domain socket path \"{}\" is too long (maximum {SOCKET_PATH_MAX} bytes)",
                 socket.display()
             ));
         }
@@ -112,7 +112,7 @@ impl Scratch {
         command.stdin(Stdio::null()).stdout(log).stderr(again);
         let child = command
             .spawn()
-            .map_err(|error| format!("the server could not be started: {error}"))?;
+            .map_err(|error| format!("could not start the temporary server: {error}"))?;
         self.server = Some(child);
         Ok(())
     }
@@ -126,7 +126,7 @@ impl Scratch {
         };
         let log = std::fs::read_to_string(self.log()).unwrap_or_default();
         let said = telling_lines(&log, 6).join(" | ");
-        Some(format!("the server ended ({ended}): {said}"))
+        Some(format!("temporary server exited ({ended}): {said}"))
     }
 }
 
@@ -142,7 +142,7 @@ impl Drop for Scratch {
             if let Err(error) = clear(&folder) {
                 tracing::warn!(
                     error,
-                    "scratch space could not be cleared; it is at the next start of the agent"
+                    "could not remove temporary directory; will retry at the next agent start"
                 );
             }
             drop(alone);
@@ -173,7 +173,12 @@ pub(super) fn clear(folder: &Path) -> Result<(), String> {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             // A process that is ending may still write into it.
             Err(_) if tries < 20 => tries += 1,
-            Err(error) => return Err(format!("{} cannot be removed: {error}", folder.display())),
+            Err(error) => {
+                return Err(format!(
+                    "could not remove directory \"{}\": {error}",
+                    folder.display()
+                ));
+            }
         }
         std::thread::sleep(POLL);
     }

@@ -86,7 +86,7 @@ async fn answer(
                 break error.to_string();
             }
             Err(error) if begun.elapsed() >= FETCH => break error.to_string(),
-            Err(error) => tracing::warn!(%error, "the drill asks the repository again"),
+            Err(error) => tracing::warn!(%error, "could not fetch WAL for the restore drill; retrying"),
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(Duration::from_secs(5));
@@ -146,12 +146,10 @@ impl Server {
 
     pub(super) async fn value(&self, query: &str) -> Result<String, String> {
         let rows = tokio::time::timeout(ANSWER, self.rows(query));
-        let rows = rows
-            .await
-            .map_err(|_| format!("no answer in time to: {query}"))??;
+        let rows = rows.await.map_err(|_| format!("query timed out: {query}"))??;
         rows.into_iter()
             .next()
-            .ok_or_else(|| format!("no row for: {query}"))
+            .ok_or_else(|| format!("query returned no rows: {query}"))
     }
 }
 

@@ -10,6 +10,7 @@ use crate::ports::Consensus;
 use crate::refusal::refuse;
 use crate::wall_time::{now, stamp};
 use agent_core::cluster::DutyKind;
+use agent_core::units::Size;
 use proto::archive::archive_server::Archive as Wire;
 use proto::archive::{
     ArchiveStatus, BackupProgress, CreateBackupRequest, CreateDumpRequest, DrillOutcome, DrillProgress,
@@ -46,8 +47,8 @@ impl ArchiveService {
             return Err(refuse(
                 Code::Unavailable,
                 "no-raft-leader",
-                "the cluster could not be told",
-                "pgctl status",
+                "could not submit the backup request to the cluster",
+                "Check \"pgctl status\".",
             ));
         }
         let (tell, told) = mpsc::channel(1);
@@ -66,7 +67,8 @@ impl ArchiveService {
                 Code::FailedPrecondition,
                 "no-repository",
                 "no repository is configured on this node, or it is a witness",
-                "add [[archive.repositories]] to node.toml on every node, and restart agent and server",
+                "Add [[archive.repositories]] to node.toml on every node, then restart the agent and \
+                 PostgreSQL.",
             )
         })
     }
@@ -84,8 +86,9 @@ async fn tell_of(mut progress: watch::Receiver<BackupProgress>, consensus: Arc<d
     };
     if let Some(outcome) = last.outcome.filter(|outcome| outcome.succeeded) {
         let text = format!(
-            "by hand, {} bytes in {} stored",
-            outcome.bytes, outcome.stored_bytes
+            "manual backup, {} ({} stored)",
+            Size(outcome.bytes),
+            Size(outcome.stored_bytes)
         );
         duties::done_by_hand(&consensus, DutyKind::Backup, &outcome.id, text.into(), began).await;
     }
@@ -97,7 +100,9 @@ fn check_id(id: &str) -> Result<(), Status> {
     if (1..=60).contains(&id.len()) && id.chars().all(plain) {
         Ok(())
     } else {
-        Err(Status::invalid_argument("an id is 1 to 60 of a-z A-Z 0-9 -"))
+        Err(Status::invalid_argument(
+            "ID must be 1 to 60 ASCII letters, digits or hyphens",
+        ))
     }
 }
 
@@ -157,12 +162,12 @@ impl Wire for ArchiveService {
             progress
         };
         let mut progress = archive.backups.join_or_begin(&id, begin).map_err(|Busy { id }| {
-            let message = format!("backup {id} is under way on this node");
+            let message = format!("backup \"{id}\" is already running on this node");
             refuse(
                 Code::FailedPrecondition,
                 "backup-under-way",
                 message,
-                "wait for it",
+                "Wait for the running backup to finish.",
             )
         })?;
         let (tell, told) = mpsc::channel(4);
@@ -256,7 +261,7 @@ impl Wire for ArchiveService {
         let begun = Instant::now();
         let elapsed = move || u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         let handle = archive.runtime.handle().cloned();
-        let handle = handle.ok_or_else(|| Status::unavailable("the agent ends"))?;
+        let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
         handle.spawn(async move {
             let phase = |name: &str| {
                 let progress = DrillProgress {
@@ -316,7 +321,7 @@ impl Wire for ArchiveService {
         };
         let (tell, told) = mpsc::channel(4);
         let handle = archive.runtime.handle().cloned();
-        let handle = handle.ok_or_else(|| Status::unavailable("the agent ends"))?;
+        let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
         handle.spawn(async move {
             let gone = tell.clone();
             tokio::select! {
@@ -340,10 +345,16 @@ impl Wire for ArchiveService {
         let FetchWalRequest { cluster_id, name } = request.into_inner();
         let archive = self.archive()?;
         if cluster_id.is_empty() || cluster_id != (archive.sight)().cluster_id {
-            return Err(Status::permission_denied("the agent is of another cluster"));
+            return Err(Status::permission_denied(
+                "the agent belongs to a different cluster",
+            ));
         }
-        let name = WalName::parse(&name).ok_or_else(|| Status::invalid_argument("no WAL has that name"))?;
-        let not_here = || Status::not_found(format!("{name} is not here, or not whole"));
+        let name = WalName::parse(&name).ok_or_else(|| Status::invalid_argument("invalid WAL file name"))?;
+        let not_here = || {
+            Status::not_found(format!(
+                "WAL file \"{name}\" is missing or incomplete on this node"
+            ))
+        };
         let (system_id, _) = archive.source.identity().ok_or_else(not_here)?;
         let gift = Arc::clone(&archive.gifts).acquire_owned().await;
         let gift = gift.map_err(|error| Status::unavailable(error.to_string()))?;

@@ -19,6 +19,8 @@ const ASK: Duration = Duration::from_secs(5);
 /// How long one answer may take: less than `pgctl-wal` waits.
 const ANSWER: Duration = Duration::from_secs(70);
 const AGAIN: Duration = Duration::from_secs(1);
+/// How long the socket's directory may be missing after startup before a warning is logged.
+const DIRECTORY_GRACE: Duration = Duration::from_secs(60);
 
 /// Listens for ever; a socket that cannot be made is tried again, because its folder may come later.
 pub(super) async fn serve(
@@ -29,13 +31,16 @@ pub(super) async fn serve(
     recovering: Arc<Recovering>,
 ) {
     let mut told = false;
+    let started = tokio::time::Instant::now();
     let listener = loop {
         match listen(&path, owner) {
             Ok(listener) => break listener,
             Err(error) => {
-                if !told {
+                let expected =
+                    error.kind() == std::io::ErrorKind::NotFound && started.elapsed() < DIRECTORY_GRACE;
+                if !told && !expected {
                     told = true;
-                    tracing::warn!(socket = %path.display(), %error, "WAL cannot be archived yet; it is tried again");
+                    tracing::warn!(socket = %path.display(), %error, "could not listen on the WAL archiving socket; retrying");
                 }
                 tokio::time::sleep(AGAIN).await;
             }
@@ -47,7 +52,10 @@ pub(super) async fn serve(
             Ok((stream, _)) => {
                 let whose = stream.peer_cred().map(|peer| peer.uid());
                 if !whose.as_ref().is_ok_and(|uid| allowed.contains(uid)) {
-                    tracing::warn!(?whose, "somebody else than the server asks for WAL; not answered");
+                    tracing::warn!(
+                        whose = whose.ok(),
+                        "rejected WAL request from an unauthorized user"
+                    );
                     continue;
                 }
                 let (pusher, fetcher) = (Arc::clone(&pusher), Arc::clone(&fetcher));
@@ -56,12 +64,12 @@ pub(super) async fn serve(
                     let answering = answer(stream, &pusher, &fetcher, &recovering);
                     let answered = tokio::time::timeout(ANSWER, answering).await;
                     if let Ok(Err(error)) = answered {
-                        tracing::debug!(%error, "pgctl-wal went away");
+                        tracing::debug!(%error, "lost connection to pgctl-wal");
                     }
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "a question for WAL could not be taken");
+                tracing::warn!(%error, "could not accept connection from pgctl-wal");
                 tokio::time::sleep(AGAIN).await;
             }
         }
@@ -92,11 +100,11 @@ async fn answer(
     let mut line = String::new();
     let mut limited = BufReader::new(reader.take(QUESTION_MAX));
     let asked = tokio::time::timeout(ASK, limited.read_line(&mut line)).await;
-    asked.map_err(|_| std::io::Error::other("nothing was asked"))??;
+    asked.map_err(|_| std::io::Error::other("timed out waiting for a request"))??;
     let question = line.trim_end_matches('\n');
     let said = match question.split_once(' ') {
         Some(("push", _)) if recovering.is_on() => {
-            "this node restores the cluster: nothing is archived until that is committed".to_owned()
+            "WAL archiving is suspended until the in-place restore on this node is committed".to_owned()
         }
         Some(("push", path)) => match pusher.push(path).await {
             Ok(()) => "ok".to_owned(),
@@ -123,7 +131,7 @@ async fn answer(
                 }
             }
         }
-        _ => "the question is not understood: pgctl-wal and pgctl-agent are of different versions".to_owned(),
+        _ => "unrecognized request: pgctl-wal and pgctl-agent have different versions".to_owned(),
     };
     let one_line = said.replace(['\n', '\r'], " ");
     writer.write_all(format!("{one_line}\n").as_bytes()).await?;

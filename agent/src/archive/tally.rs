@@ -4,6 +4,7 @@ use super::Archive;
 use super::given_up::propose;
 use crate::ports::Consensus;
 use agent_core::cluster::Command;
+use agent_core::units::Span;
 use repository::{Error, Stored, WalName};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -35,7 +36,7 @@ impl Tally {
 
     pub(super) fn gave_up(&mut self, error: &PushError, now_ms: u64) {
         self.given_up += 1;
-        self.last_error = Some((format!("given up: {error}"), now_ms));
+        self.last_error = Some((format!("WAL segment discarded: {error}"), now_ms));
     }
 
     pub(super) fn failed(&mut self, error: &PushError, now_ms: u64) {
@@ -75,19 +76,19 @@ pub(super) async fn tell_of_mending(archive: Weak<Archive>, consensus: Arc<dyn C
 pub(super) enum PushError {
     #[error(transparent)]
     Repository(#[from] Error),
-    #[error("{0} is no file that a server archives")]
+    #[error("invalid WAL file name \"{0}\"")]
     Name(String),
-    #[error("{name} cannot be read: {error}")]
+    #[error("could not read WAL file \"{name}\": {error}")]
     Read { name: String, error: std::io::Error },
-    #[error("where {name} belongs is not known yet: a later timeline was reserved, and has not begun")]
+    #[error("cannot archive WAL file \"{name}\" yet: a later timeline is reserved but has not started")]
     NotKnownYet { name: String },
-    #[error("this node's data directory cannot be read yet")]
+    #[error("data directory of this node is not readable yet")]
     NoIdentity,
-    #[error("the server is shutting down, and {name} could not be archived at once; it is kept")]
+    #[error("archiving of WAL file \"{name}\" timed out during server shutdown; the file is kept")]
     ShuttingDown { name: String },
-    #[error("no repository has taken it within {0:?}")]
+    #[error("WAL archiving timed out after {}", Span(*.0))]
     Late(Duration),
-    #[error("it was given up half way")]
+    #[error("WAL archiving was interrupted")]
     GivenUp,
 }
 

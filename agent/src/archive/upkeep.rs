@@ -2,6 +2,7 @@
 
 use super::Archive;
 use crate::wall_time::stamp;
+use agent_core::units::Size;
 use repository::{Error, Expiry, Line, Repository, Share, Verified, expire, mend, verify};
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, String> 
     for repository in &repositories {
         let config = archive.doors.config(repository.name());
         let Some(policy) = config.and_then(|config| config.retention.as_ref()) else {
-            said.push(format!("{}: no retention", repository.name()));
+            said.push(format!("{}: no retention policy", repository.name()));
             continue;
         };
         let done = match expire(repository, &line, policy, now_ms(), &under_way, false).await {
@@ -41,15 +42,15 @@ fn in_words(done: &Expiry) -> String {
     let marked = done.going.iter().filter(|it| it.marked_ms.is_none()).count();
     let gone = &done.deleted;
     let mut text = format!(
-        "{marked} marked, {} backups, {} segments and {} other things deleted, {} bytes",
+        "{marked} marked for deletion; {} backups, {} segments and {} other items deleted, {} freed",
         gone.backups.len(),
         gone.segments,
         gone.beside,
-        gone.stored_bytes
+        Size(gone.stored_bytes)
     );
     if let Some(first) = done.put_off.first() {
         text += &format!(
-            "; {} backups were due and stay for now: {}: {}",
+            "; deletion of {} backups postponed: {}: {}",
             done.put_off.len(),
             first.backup,
             first.why
@@ -83,12 +84,12 @@ pub(super) async fn verify_share(archive: Arc<Archive>, percent: u32) -> Result<
         let mended = verified.findings.len() - left.len();
         let mut text = format!("{}: {} objects read", repository.name(), verified.objects);
         if mended > 0 {
-            text += &format!(", {mended} mended");
+            text += &format!(", {mended} repaired");
         }
         if let Some(first) = left.first() {
             wrong = true;
             text += &format!(
-                ", {} WRONG, {first} the first: see `pgctl backup verify`",
+                ", {} failed verification (first: {first}); see \"pgctl backup verify\"",
                 left.len()
             );
         }
@@ -126,7 +127,7 @@ async fn look(
             key = finding.key,
             wrong = %finding.wrong,
             why = finding.why,
-            "found while reading"
+            "repository object failed verification"
         );
     }
     mend(repository, line, all, &mut verified.findings).await?;

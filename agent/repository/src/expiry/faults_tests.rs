@@ -533,7 +533,7 @@ async fn many_pins_do_not_stop_it_and_a_store_that_is_too_slow_is_told() {
         let told = done
             .put_off
             .first()
-            .is_none_or(|one| one.why.contains("the store is slow"));
+            .is_none_or(|one| one.why.contains("the storage is slow"));
         assert!(told, "{:?}", done.put_off);
     }
 }

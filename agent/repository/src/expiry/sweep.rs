@@ -103,8 +103,8 @@ impl Sweeper<'_> {
         let put_off = kept_by.map(str::to_owned).or_else(|| {
             (took > LOOK_HOLDS).then(|| {
                 format!(
-                    "to look whether anything keeps it took {} s, and may take {}: the store is slow, or has very many pins and \
-                     findings of drills; the next run tries again",
+                    "checking whether the backup is still needed took {} s (limit: {} s): the storage is \
+                     slow or holds very many pins and drill results; the next run will retry",
                     took.as_secs(),
                     LOOK_HOLDS.as_secs()
                 )
@@ -134,13 +134,13 @@ impl Sweeper<'_> {
         let now_there = backups(self.repository, self.line).await?;
         if !going.finished {
             let finished = now_there.iter().any(|entry| entry.id == going.backup);
-            return Ok(finished.then_some("it was finished meanwhile"));
+            return Ok(finished.then_some("the backup has since finished"));
         }
         if now_there
             .iter()
             .any(|entry| entry.parent.as_deref() == Some(going.backup.as_str()))
         {
-            return Ok(Some("another backup is an increment of it"));
+            return Ok(Some("an incremental backup depends on the backup"));
         }
         let (pins, proofs) = (
             pins(self.repository, self.line).await?,
@@ -160,7 +160,7 @@ impl Sweeper<'_> {
         let expired = verdict.expired.iter().any(|it| it.backup == going.backup);
         // Somebody else was quicker: the rest goes all the same.
         let gone = !now_there.iter().any(|entry| entry.id == going.backup);
-        Ok((!expired && !gone).then_some("it was pinned meanwhile, or the policy keeps it by now"))
+        Ok((!expired && !gone).then_some("the backup is now pinned or retained by the policy"))
     }
 
     /// All of a backup but its entry, which is gone: content, data key, pins that are over, and last the marks.

@@ -61,7 +61,7 @@ impl Files {
     pub(super) fn differences(&self) -> Vec<String> {
         let manifest: Manifest = match serde_json::from_slice(&self.manifest) {
             Ok(manifest) => manifest,
-            Err(error) => return vec![format!("its backup_manifest cannot be read: {error}")],
+            Err(error) => return vec![format!("could not parse backup_manifest: {error}")],
         };
         let mut differences = Vec::new();
         for listed in &manifest.files {
@@ -71,12 +71,12 @@ impl Files {
                 continue;
             };
             let Some((length, sum)) = self.found.get(path) else {
-                differences.push(format!("{path} is listed in the manifest and not there"));
+                differences.push(format!("\"{path}\" is listed in the manifest but missing"));
                 continue;
             };
             if *length != listed.bytes {
                 differences.push(format!(
-                    "{path} has {length} bytes, the manifest says {}",
+                    "\"{path}\" has size {length} in the backup but size {} in the manifest",
                     listed.bytes
                 ));
             } else if listed.algorithm.as_deref() == Some("CRC32C") {
@@ -87,7 +87,7 @@ impl Files {
                     .map(|byte| format!("{byte:02x}"))
                     .collect();
                 if listed.sum.as_deref() != Some(ours.as_str()) {
-                    differences.push(format!("{path} does not match its checksum in the manifest"));
+                    differences.push(format!("\"{path}\" does not match its checksum in the manifest"));
                 }
             }
         }
@@ -133,10 +133,10 @@ mod tests {
         let ours: String = ours.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(with(&listing("PG_VERSION", 3, &ours)), Vec::<String>::new());
         for (what, manifest) in [
-            ("bytes", listing("PG_VERSION", 4, &ours)),
+            ("size 4", listing("PG_VERSION", 4, &ours)),
             ("checksum", listing("PG_VERSION", 3, "00000000")),
-            ("not there", listing("global/1", 3, &ours)),
-            ("cannot be read", "{".to_owned()),
+            ("missing", listing("global/1", 3, &ours)),
+            ("could not parse", "{".to_owned()),
         ] {
             let found = with(&manifest);
             assert!(found.len() == 1 && found[0].contains(what), "{what}: {found:?}");

@@ -138,8 +138,8 @@ pub async fn verify(
     let wanted: Vec<&Catalogue> = match backup {
         None => entries.iter().collect(),
         Some(id) => chain(&entries, id).ok_or_else(|| Error::Refused {
-            name: format!("backup {id}"),
-            why: "there is no finished backup of that name with all that it is an increment of".to_owned(),
+            name: format!("backup \"{id}\""),
+            why: "the backup, or a backup that it depends on, is missing or not finished".to_owned(),
         })?,
     };
     look_for_gaps(line, &all, &entries, &wanted, &mut found);
@@ -213,7 +213,7 @@ async fn entries(
             Ok(entry) => found.add(
                 &listed.key,
                 Wrong::Misnamed,
-                format!("it is the entry of {}", entry.id),
+                format!("object contains the metadata of backup \"{}\"", entry.id),
             ),
             Err(Error::Damaged { why, .. }) => found.add(&listed.key, Wrong::Damaged, why),
             Err(error @ Error::Key { .. }) => {
@@ -242,12 +242,16 @@ fn look_for_gaps(
         for number in 0..entry.parts.len() {
             let key = line.part(&entry.id, number);
             if !keys.contains(key.as_str()) {
-                found.add(&key, Wrong::Missing, format!("backup {} needs it", entry.id));
+                found.add(
+                    &key,
+                    Wrong::Missing,
+                    format!("required by backup \"{}\"", entry.id),
+                );
             }
         }
         if chain(entries, &entry.id).is_none() {
             let parent = entry.parent.as_deref().unwrap_or_default();
-            let why = format!("it is an increment of {parent}, and that or one before it is not there");
+            let why = format!("parent backup \"{parent}\" or one of its ancestors is missing");
             found.add(&line.backup(&entry.id), Wrong::Unsound, why);
         }
     }
@@ -280,8 +284,8 @@ fn look_for_holes(
             }
             let key = line.segment_key(&there.name_of(gap.timeline, number));
             let why = match entry {
-                Some(entry) => format!("backup {} needs it", entry.id),
-                None => "what is before and behind it is there".to_owned(),
+                Some(entry) => format!("required by backup \"{}\"", entry.id),
+                None => "gap between archived WAL segments".to_owned(),
             };
             found.add(&key, Wrong::Missing, why);
         }

@@ -97,7 +97,7 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
                 Ok((header, piece)) if header.hash == entry.parts[number].hash => Ok(piece),
                 Ok(_) => Err((
                     Wrong::Misnamed,
-                    "it is not the part that the catalogue names".to_owned(),
+                    "part does not match the backup metadata".to_owned(),
                 )),
                 Err(error) => match wrong(repository, line, &key, error).await {
                     Some(wrong) => Err(wrong),
@@ -128,22 +128,25 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
         unsound.extend(broken.or_else(|| walker.finish().err()));
         if unsound.is_empty() {
             if hash_of(&entry.parts) != entry.hash {
-                unsound.push("its parts are not those that it was finished with".to_owned());
+                unsound.push("part list does not match the hash of the backup".to_owned());
             }
             if content.files.manifest_hash() != entry.manifest_hash {
-                unsound.push("its manifest is not the one that the catalogue names".to_owned());
+                unsound.push("manifest does not match the backup metadata".to_owned());
             }
             let tablespaces = content.tablespaces.all();
             self.verified.tablespaces += tablespaces.len() as u64;
             if tablespaces != entry.tablespaces {
-                unsound.push("its tablespaces are not those that the catalogue names".to_owned());
+                unsound.push("tablespaces do not match the backup metadata".to_owned());
             }
             unsound.extend(content.files.differences().into_iter().take(NAMED));
             match content.pages.say() {
                 PagesSay::Right(pages) => self.verified.pages += pages,
                 PagesSay::NoChecksums => {}
                 PagesSay::Wrong(named, all) => {
-                    unsound.push(format!("{all} pages have a wrong checksum: {}", named.join(", ")));
+                    unsound.push(format!(
+                        "{all} pages have an incorrect checksum: {}",
+                        named.join(", ")
+                    ));
                 }
             }
         }
@@ -190,7 +193,10 @@ async fn look(repository: &Repository, line: &Line, key: &str) -> Result<(), (Wr
     let is_wal = key.starts_with(&format!("{}/", line.wal()));
     let named = is_wal || key.starts_with(&format!("{}/", line.histories()));
     if named && header.name != name {
-        return Err((Wrong::Misnamed, format!("it holds {}", header.name)));
+        return Err((
+            Wrong::Misnamed,
+            format!("object contains \"{}\" instead", header.name),
+        ));
     }
     if let (true, Some(segment), Ok(system_id)) =
         (is_wal, Segment::parse(name), line.incarnation().parse::<u64>())
