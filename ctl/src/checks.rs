@@ -11,11 +11,11 @@ use tokio_postgres::Client;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
-    /// Worth knowing
+    /// Informational
     Note,
-    /// To be mended
+    /// Should be fixed
     Warning,
-    /// To be mended today
+    /// Should be fixed immediately
     Danger,
 }
 
@@ -67,10 +67,10 @@ pub const fn database(id: &'static str, severity: Severity, sql: &'static str) -
 
 #[derive(Debug, clap::Args)]
 pub struct Common {
-    /// The server, as psql takes it: keywords and values, a URI, or the name of a database
+    /// Connection string, URI or database name of the server, as in psql
     #[arg(default_value = "")]
     string: String,
-    /// From which severity on findings make the exit code 1
+    /// Lowest severity that causes exit code 1
     #[arg(long, value_enum, default_value = "warning", value_name = "SEVERITY")]
     threshold: Severity,
 }
@@ -135,7 +135,7 @@ impl Report {
                 "{severity}: {}{place} [{}]",
                 finding.evidence, finding.id
             ))?;
-            output::line(format!("  mend: {}", finding.mend))?;
+            output::line(format!("  hint: {}", finding.mend))?;
         }
         for question in &self.unanswered {
             let place = question
@@ -143,12 +143,12 @@ impl Report {
                 .as_ref()
                 .map_or_else(String::new, |name| format!(" in {name}"));
             output::line(format!(
-                "unknown: {}{place} was not looked at: {}",
+                "unknown: could not run check \"{}\"{place}: {}",
                 question.id, question.why
             ))?;
         }
         match self.findings.is_empty() && self.unanswered.is_empty() {
-            true => output::line("nothing was found"),
+            true => output::line("all checks passed"),
             false => Ok(()),
         }
     }
@@ -178,7 +178,7 @@ pub async fn run(format: Format, args: &Common, checks: &[Check]) -> Result<Exit
 pub async fn metrics(name: &str, args: &Common, checks: &[Check]) -> Result<ExitCode, Failure> {
     let report = look(args, checks).await?;
     output::line(format!(
-        "# HELP {name} What pgctl has found wrong with the server, by check."
+        "# HELP {name} Number of problems found on the server, by check."
     ))?;
     output::line(format!("# TYPE {name} gauge"))?;
     for check in checks {

@@ -135,7 +135,7 @@ fn help_template() -> String {
 ///
 /// To start or stop a single server manually, use PostgreSQL's `pg_ctl` instead.
 #[derive(Debug, Parser)]
-#[command(name = "pgctl", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
+#[command(name = "pgctl", version = proto::VERSION, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 #[command(help_template = help_template())]
 pub struct Cli {
     /// Comma-separated agent addresses, tried in order; the port is optional
@@ -260,7 +260,7 @@ impl Globals {
 fn seconds(text: &str) -> Result<Duration, String> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
-        _ => Err("it must be a number of seconds from 0.1 to 3600".to_owned()),
+        _ => Err("must be a number of seconds from 0.1 to 3600".to_owned()),
     }
 }
 

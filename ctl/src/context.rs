@@ -73,7 +73,7 @@ pub fn path() -> Result<PathBuf, Failure> {
         .or_else(|| configuration().map(|dir| dir.join("pgctl/context.toml")))
         .ok_or_else(|| {
             Failure::usage(
-                "there is no HOME to look for a context in: name an agent with --endpoint or PGCTL_ENDPOINT",
+                "could not locate the context file: HOME is not set; specify an agent with --endpoint or PGCTL_ENDPOINT",
             )
         })
 }
@@ -88,9 +88,9 @@ pub fn load(cluster: Option<&str>) -> Result<Option<Context>, Failure> {
         (None, Some(name)) => {
             let known: Vec<&str> = contexts.clusters.keys().map(String::as_str).collect();
             Err(Failure::usage(format!(
-                "no cluster {name} is known ({}): pgctl --cluster {name} context set HOST:PORT ...",
+                "unknown cluster \"{name}\" ({}); save it with \"pgctl --cluster {name} context set HOST:PORT ...\"",
                 if known.is_empty() {
-                    "none is".to_owned()
+                    "no named clusters are saved".to_owned()
                 } else {
                     format!("known: {}", known.join(", "))
                 }
@@ -110,12 +110,12 @@ pub fn load_all() -> Result<Option<Contexts>, Failure> {
     match std::fs::read_to_string(&path) {
         Ok(text) => toml::from_str(&text).map(Some).map_err(|error| {
             Failure::usage(format!(
-                "{shown} is no context ({}): write it with `pgctl context set`",
+                "invalid context file \"{shown}\": {}; correct the file, or remove it and run \"pgctl context set\"",
                 error.message()
             ))
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Failure::usage(format!("{shown} cannot be read: {error}"))),
+        Err(error) => Err(Failure::usage(format!("could not read context file \"{shown}\": {error}"))),
     }
 }
 
@@ -126,7 +126,10 @@ pub fn load_all() -> Result<Option<Contexts>, Failure> {
 pub fn store(context: &Contexts) -> Result<PathBuf, Failure> {
     let path = path()?;
     let failed = |error: &dyn std::fmt::Display| {
-        Failure::local(format!("{} cannot be written: {error}", path.display()))
+        Failure::local(format!(
+            "could not write context file \"{}\": {error}",
+            path.display()
+        ))
     };
     let text = toml::to_string(context).map_err(|error| failed(&error))?;
     if let Some(parent) = path.parent() {
@@ -171,7 +174,7 @@ pub fn parse<'a>(given: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>
     let endpoints = given.map(endpoint).collect::<Result<Vec<String>, Failure>>()?;
     if endpoints.is_empty() {
         return Err(Failure::usage(
-            "an endpoint is needed: host:port of an agent, or several with commas between them",
+            "no endpoint specified: expected one or more comma-separated HOST:PORT addresses",
         ));
     }
     Ok(endpoints)
@@ -180,7 +183,7 @@ pub fn parse<'a>(given: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>
 fn endpoint(given: &str) -> Result<String, Failure> {
     let wrong = || {
         Failure::usage(format!(
-            "{given:?} is no endpoint: give host:port, such as 10.0.0.1:{DEFAULT_PORT}"
+            "invalid endpoint {given:?}: expected HOST:PORT, such as 10.0.0.1:{DEFAULT_PORT}"
         ))
     };
     let (host, port) = match given.rsplit_once(':') {

@@ -32,13 +32,13 @@ pub enum Failure {
 /// What every `--help` says of them.
 pub const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  refused, or failed with nothing in doubt
-  2  the command line makes no sense
-  3  the outcome is unknown: look before anything else
-  4  no agent could be reached
-  5  the question was answered with no
-  200  wal get: the recovery must stop here, not end";
+  0    success
+  1    the request was rejected or failed
+  2    invalid command line
+  3    the outcome is unknown: check the cluster before retrying
+  4    no agent could be reached
+  5    confirmation was declined
+  200  wal get: fatal error; PostgreSQL must abort recovery instead of completing it";
 
 impl Failure {
     /// The cluster refused, without a next step.
@@ -121,19 +121,19 @@ impl Failure {
                 next
             }
             Failure::Unreachable { tried } => {
-                eprintln!("pgctl: no agent could be reached:");
+                eprintln!("pgctl: could not connect to any agent:");
                 for line in tried {
                     eprintln!("  {}", plain(line));
                 }
-                "name one with --endpoint HOST:PORT or PGCTL_ENDPOINT, or see `systemctl status pgctl-agent` on a node"
+                "Specify an agent with --endpoint HOST:PORT or PGCTL_ENDPOINT, or check \"systemctl status pgctl-agent\" on a node."
             }
             Failure::Declined => {
-                eprintln!("pgctl: nothing was done");
+                eprintln!("pgctl: canceled; nothing was changed");
                 ""
             }
             Failure::StopRecovery { message } => {
                 eprintln!("pgctl: {message}");
-                "the recovery stops here; mend what is wrong, and start the server again"
+                "Recovery cannot continue. Fix the cause, then start the server again."
             }
             Failure::OutputClosed | Failure::Absent => "",
         };

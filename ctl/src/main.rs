@@ -12,6 +12,8 @@ mod new_file;
 mod output;
 mod pg_tools;
 mod proof;
+#[cfg(test)]
+mod reference;
 mod repositories;
 mod server;
 mod session;
@@ -32,7 +34,7 @@ fn main() -> ExitCode {
     let cli = cli::Cli::parse();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return Failure::local(format!("no runtime could be started: {error}")).report(),
+        Err(error) => return Failure::local(format!("could not start the async runtime: {error}")).report(),
     };
     let json = cli.output == output::Format::Json;
     match runtime.block_on(commands::run(cli)) {

@@ -32,7 +32,7 @@ impl NewFile {
                 finished: false,
             }),
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Err(Failure::local(format!(
-                "{} is there already: choose another name, or remove it first",
+                "file \"{}\" already exists; choose another name or remove the file",
                 path.display()
             ))),
             Err(error) => Err(failed(path, &error)),
@@ -72,13 +72,16 @@ impl Drop for NewFile {
         if !self.finished
             && let Err(error) = std::fs::remove_file(&self.path)
         {
-            eprintln!("{}: {error}: it is not whole, remove it", self.path.display());
+            eprintln!(
+                "could not remove incomplete file \"{}\": {error}; remove it manually",
+                self.path.display()
+            );
         }
     }
 }
 
 fn failed(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::local(format!("{}: {error}", path.display()))
+    Failure::local(format!("could not write file \"{}\": {error}", path.display()))
 }
 
 #[cfg(test)]

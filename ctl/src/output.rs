@@ -13,9 +13,9 @@ const TELL: Duration = Duration::from_millis(250);
 /// The form of what a command prints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people
+    /// Human-readable text
     Table,
-    /// For programs: the names of the fields are stable
+    /// JSON with stable field names
     Json,
 }
 
@@ -50,7 +50,7 @@ fn write(text: &str) -> Result<(), Failure> {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(Failure::OutputClosed),
         Err(error) => Err(Failure::local(format!(
-            "standard output cannot be written: {error}"
+            "could not write to standard output: {error}"
         ))),
     }
 }
@@ -66,7 +66,7 @@ pub fn json_line(value: &impl Serialize) -> Result<(), Failure> {
 }
 
 fn not_json(error: serde_json::Error) -> Failure {
-    Failure::local(format!("the answer cannot be written as JSON: {error}"))
+    Failure::local(format!("could not format the response as JSON: {error}"))
 }
 
 /// Prints rows under their headings.
@@ -175,7 +175,7 @@ pub fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     }
     if !std::io::stdin().is_terminal() {
         return Err(Failure::usage(format!(
-            "{question} Nobody can be asked here: repeat with --yes"
+            "cannot prompt for confirmation without a terminal; use --yes to confirm:\n  {question}"
         )));
     }
     eprint!("{question} [y/N] ");

@@ -40,8 +40,7 @@ impl Server {
         conninfo::check(&options).map_err(refused)?;
         if let Some(name) = beyond_us(&options) {
             return Err(Failure::usage(format!(
-                "{name} asks for what this command cannot do, so it does not connect: leave it out (also PG... in the \
-                 environment), or do this with psql"
+                "connection option \"{name}\" is not supported; remove it from the connection string and the PG* environment variables, or use psql"
             )));
         }
         Ok(Server {
@@ -71,8 +70,8 @@ impl Server {
         }
         Err(Failure::Refused {
             id: "no-session".to_owned(),
-            message: format!("no session with the server: {}", tried.join("; ")),
-            next: "on its machine: sudo -u postgres pgctl ...; from elsewhere give a connection string, as psql takes it".to_owned(),
+            message: format!("could not connect to the server, no session was established: {}", tried.join("; ")),
+            next: "Check the connection string, which has the same format as in psql. For peer authentication, run \"sudo -u postgres pgctl ...\" on the server's machine.".to_owned(),
         })
     }
 
@@ -97,7 +96,7 @@ impl Server {
     async fn of_host(&self, host: &Host, dbname: Option<&str>, wanted: &str) -> Result<Client, Denied> {
         let found = addresses(host).await;
         let found = found.map_err(|error| Denied::Unreachable(error.to_string()))?;
-        let mut denied = Denied::Unreachable("it has no address".to_owned());
+        let mut denied = Denied::Unreachable("host name resolves to no address".to_owned());
         let (config, tls) = (self.config(host, dbname), self.tls());
         for address in self.in_turn(found) {
             let attempt = async {
@@ -105,7 +104,7 @@ impl Server {
                 is_wanted(&client, wanted).await.map(|()| client)
             };
             let done = tokio::time::timeout(patience(&self.options, PATIENCE), attempt).await;
-            match done.unwrap_or_else(|_| Err(Denied::Unreachable("no answer in time".to_owned()))) {
+            match done.unwrap_or_else(|_| Err(Denied::Unreachable("connection timed out".to_owned()))) {
                 Err(Denied::Unreachable(why)) => denied = Denied::Unreachable(why),
                 decided => return decided,
             }
@@ -164,7 +163,7 @@ impl Server {
         let mode = fs::metadata(&file).ok()?.permissions().mode();
         if mode & 0o077 != 0 {
             eprintln!(
-                "pgctl: {} is not used: others can read it; chmod 600 it",
+                "pgctl: ignoring password file \"{}\": it has group or world access; set its permissions to 0600",
                 file.display()
             );
             return None;

@@ -109,7 +109,9 @@ impl Session {
                 let channel = self.connect(endpoint).await.map_err(Missed::NotSent)?;
                 let answer = tokio::time::timeout(self.timeout, ask(channel)).await;
                 answer
-                    .map_err(|_| Missed::Lost(format!("no answer within {} s", self.timeout.as_secs_f32())))?
+                    .map_err(|_| {
+                        Missed::Lost(format!("no response within {} s", self.timeout.as_secs_f32()))
+                    })?
                     .map_err(Missed::of)
             });
             match answer.await {
@@ -159,7 +161,7 @@ impl Session {
         let stream = match tokio::time::timeout(self.timeout, open(client)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return Ok(Err(Missed::of(status))),
-            Err(_) => return Ok(Err(Missed::Lost("no answer".to_owned()))),
+            Err(_) => return Ok(Err(Missed::Lost("no response".to_owned()))),
         };
         *opened = true;
         let mut stream = stream;
@@ -171,7 +173,11 @@ impl Session {
                         return Ok(Ok(progress));
                     }
                 }
-                Ok(None) => return Ok(Err(Missed::Lost("it stopped telling".to_owned()))),
+                Ok(None) => {
+                    return Ok(Err(Missed::Lost(
+                        "agent closed the stream without a result".to_owned(),
+                    )));
+                }
                 Err(status) => return Ok(Err(Missed::of(status))),
             }
         }
@@ -186,7 +192,7 @@ impl Session {
         match tokio::time::timeout(CONNECT, connector.connect(&target)).await {
             Ok(Ok(channel)) => Ok(channel),
             Ok(Err(error)) => Err(cause(&error)),
-            Err(_) => Err("no connection in time".to_owned()),
+            Err(_) => Err("connection timed out".to_owned()),
         }
     }
 }
@@ -221,9 +227,10 @@ impl Missed {
         }
         match Failure::of_agent(&status) {
             Some(failure) => Missed::Told(failure, status.code()),
-            None if status.code() == tonic::Code::Unimplemented => {
-                Missed::NotSent("it is no pgctl-agent, or one of another version".to_owned())
-            }
+            None if status.code() == tonic::Code::Unimplemented => Missed::NotSent(
+                "request is not supported: the endpoint is not a pgctl-agent, or runs a different version"
+                    .to_owned(),
+            ),
             // A broken connection has a source; what an agent says has none.
             None if std::error::Error::source(&status).is_none()
                 && status.code() == tonic::Code::Unavailable =>
@@ -263,7 +270,7 @@ impl Tried {
         if self.sent && intent == Intent::Write {
             return Failure::Unknown {
                 message: self.lines.join("; "),
-                next: "look with `pgctl status` and `pgctl events` before anything else".to_owned(),
+                next: "Check \"pgctl status\" and \"pgctl events\" before taking further action.".to_owned(),
             };
         }
         self.told.unwrap_or(Failure::Unreachable { tried: self.lines })

@@ -12,12 +12,12 @@ use serde::Serialize;
 use std::time::{Duration, UNIX_EPOCH};
 use trust::Role;
 
-/// Lets somebody use pgctl from elsewhere, with a role and for a time
+/// Manage credentials that give pgctl users a role for a limited time
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   sudo pgctl access grant ann --role operator --for 90d > ann.access     # on a node
-  pgctl --secret-file ann.access -e 10.0.0.1,10.0.0.2 switchover         # what ann does with it
+  pgctl --secret-file ann.access -e 10.0.0.1,10.0.0.2 switchover         # use the credential
   pgctl access list
   pgctl access revoke ann")]
 pub struct Args {
@@ -27,51 +27,51 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Prints the file that gives access. It holds a key: hand it over as you would a password
+    /// Print a new credential file; it contains a private key, so protect it like a password
     #[command(after_help = "Examples:\n  sudo pgctl access grant ann --role viewer --for 12h > ann.access")]
     Grant {
-        /// Whose access it is, for the agents' log: a-z 0-9 -
+        /// User name, recorded in the audit log (a-z, 0-9 and -)
         name: String,
-        /// What it allows
+        /// Role to grant
         #[arg(long, value_enum)]
         role: Allowed,
-        /// How long it lasts, such as 12h, 90d or 1y
+        /// Validity period, such as 12h, 90d or 1y
         #[arg(long = "for", value_name = "TIME", value_parser = span)]
         lasts: Duration,
     },
-    /// Prints the file by which a new node gets the cluster's secret, once
+    /// Print a single-use invitation with which a new node fetches the cluster secret
     #[command(after_help = "\
 Examples:
   sudo pgctl access invite n4 --for 1h > n4.invitation            # on a node of the cluster; then, on the new one:
   pgctl -e 10.0.0.1 secret fetch n4.invitation > /etc/pgctl/cluster.key")]
     Invite {
-        /// The node's name
+        /// Name of the new node
         name: String,
-        /// How long it can be used, such as 1h
+        /// Validity period, such as 1h
         #[arg(long = "for", value_name = "TIME", value_parser = span, default_value = "1h")]
         lasts: Duration,
     },
-    /// Who has access, and whose was taken back
+    /// List issued and revoked credentials
     #[command(after_help = "Examples:\n  pgctl access list")]
     List,
-    /// Takes back all access that somebody was granted until now
+    /// Revoke all credentials issued to a user so far
     #[command(after_help = "Examples:\n  pgctl access revoke ann")]
     Revoke {
-        /// The name that it was granted to
+        /// User whose credentials to revoke
         name: String,
     },
-    /// Gives the agents' roles in the databases new passwords, while all goes on
+    /// Rotate the passwords of the agents' database roles without downtime
     #[command(after_help = "Examples:\n  pgctl access passwords")]
     Passwords,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Allowed {
-    /// To look: list, status, explain, events
+    /// Read-only commands: list, status, explain, events
     Viewer,
-    /// Also to run it: switchover, failover, pause, maintenance, fence, backup
+    /// Viewer commands, plus switchover, failover, pause, maintenance, fence and backup
     Operator,
-    /// Also to change it: settings, members, restores, schema changes
+    /// Operator commands, plus settings, members, restores and schema changes
     Admin,
 }
 
@@ -95,7 +95,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Verb::List => list(globals).await,
         Verb::Revoke { name } => {
             change(&globals.session()?, name, None).await?;
-            output::line(format!("what was granted to {name} until now counts no more"))
+            output::line(format!("credentials of user \"{name}\" revoked"))
         }
         Verb::Passwords => {
             let request = ChangePasswordsRequest {
@@ -103,7 +103,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             };
             let ask = async |mut client: Client| client.change_passwords(request.clone()).await;
             globals.session()?.call(Intent::Write, ask).await?;
-            output::line("the agents' roles get new passwords; connections that are there go on")
+            output::line("rotating the passwords of the agents' roles; existing connections are not affected")
         }
     }
 }
@@ -151,7 +151,7 @@ async fn grant(globals: &Globals, name: &str, role: Role, lasts: Duration) -> Re
     let access = trust::grant(&secret, name, role, UNIX_EPOCH + until).map_err(|error| Failure::Refused {
         id: "no-access".to_owned(),
         message: error.to_string(),
-        next: "on a node, as root: the cluster's secret is needed, in /etc/pgctl/cluster.key or by --secret-file".to_owned(),
+        next: "Run the command as root on a node, or use --secret-file. It requires the cluster secret (/etc/pgctl/cluster.key).".to_owned(),
     })?;
     eprintln!("{name} has access as {role} until {}", utc(until_unix_ms));
     // It works without that, too, and can be taken back.
@@ -161,7 +161,7 @@ async fn grant(globals: &Globals, name: &str, role: Role, lasts: Duration) -> Re
     };
     if let Err(failure) = told {
         eprintln!(
-            "no agent was told, so that `pgctl access list` does not show it: {}",
+            "could not register the credential; it is valid, but \"pgctl access list\" will not show it: {}",
             failure.message()
         );
     }
@@ -181,6 +181,6 @@ const SHORTEST: Duration = Duration::from_secs(3_600);
 fn span(text: &str) -> Result<Duration, String> {
     lasting(text).and_then(|span| match (SHORTEST..=LONGEST).contains(&span) {
         true => Ok(span),
-        false => Err("an access lasts from 1h to 10y".to_owned()),
+        false => Err("validity period must be from 1h to 10y".to_owned()),
     })
 }

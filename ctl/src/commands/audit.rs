@@ -8,19 +8,19 @@ use crate::failure::Failure;
 use crate::output::Format;
 use std::process::ExitCode;
 
-/// Looks for what makes a server easy to break into: rules, passwords, roles, encryption, logs
+/// Check a server for insecure settings: pg_hba.conf, passwords, roles, encryption and logging
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   sudo -u postgres pgctl audit                  # on the server's machine
   pgctl audit 'host=10.0.0.1 user=auditor'      # needs pg_monitor, and pg_authid for the passwords
   pgctl audit --threshold danger -o json
-  pgctl audit log                               # who has asked the agents for what
+  pgctl audit log                               # show the agents' audit log
 
 Exit codes:
-  0  nothing at or above the threshold
-  1  findings at or above the threshold, or a question without an answer
-  2  the command line makes no sense")]
+  0  no findings at or above the threshold
+  1  findings at or above the threshold, or a check could not run
+  2  invalid command line")]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
     #[command(subcommand)]
@@ -49,46 +49,46 @@ const CHECKS: &[Check] = &[
     server(
         "hba-error",
         Severity::Danger,
-        "SELECT format('pg_hba.conf line %s does not count: %s', line_number, error), 'correct the line, and reload'
+        "SELECT format('pg_hba.conf line %s is invalid: %s', line_number, error), 'Correct the line and reload the configuration.'
          FROM pg_hba_file_rules WHERE error IS NOT NULL",
     ),
     server(
         "hba-trust",
         Severity::Danger,
-        "SELECT format('pg_hba.conf line %s lets %s in from %s without any proof', line_number,
+        "SELECT format('pg_hba.conf line %s accepts user %s from %s without authentication', line_number,
                        array_to_string(user_name, ','), address),
-                'say scram-sha-256 there instead of trust'
+                'Replace trust with scram-sha-256.'
          FROM pg_hba_file_rules
          WHERE auth_method = 'trust' AND type <> 'local' AND address NOT IN ('127.0.0.1', '::1', 'samehost', 'localhost')",
     ),
     server(
         "hba-trust-here",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s lets every user of this machine in as %s', line_number,
+        "SELECT format('pg_hba.conf line %s allows any local user to connect as %s', line_number,
                        array_to_string(user_name, ',')),
-                'say peer there for sockets, and scram-sha-256 for addresses'
+                'Use peer for Unix-domain sockets and scram-sha-256 for TCP.'
          FROM pg_hba_file_rules
          WHERE auth_method = 'trust' AND (type = 'local' OR address IN ('127.0.0.1', '::1', 'samehost', 'localhost'))",
     ),
     server(
         "hba-weak",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s takes passwords by %s, which can be read or cracked on the way', line_number, auth_method),
-                'say scram-sha-256 there, once every role has such a password'
+        "SELECT format('pg_hba.conf line %s uses the weak authentication method %s, which is open to network attacks', line_number, auth_method),
+                'Use scram-sha-256 once every role has a SCRAM password.'
          FROM pg_hba_file_rules WHERE auth_method IN ('md5', 'password', 'ident')",
     ),
     server(
         "hba-everywhere",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s holds for clients anywhere', line_number), 'name the networks that clients are in'
+        "SELECT format('pg_hba.conf line %s matches any client address', line_number), 'Restrict the entry to the client networks.'
          FROM pg_hba_file_rules
          WHERE auth_method <> 'reject' AND (address = 'all' OR netmask IN ('0.0.0.0', '::'))",
     ),
     server(
         "hba-unencrypted",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s lets clients in whose connection is not encrypted', line_number),
-                'say hostssl there'
+        "SELECT format('pg_hba.conf line %s accepts unencrypted connections', line_number),
+                'Use hostssl.'
          FROM pg_hba_file_rules
          WHERE current_setting('ssl')::bool AND type IN ('host', 'hostnossl') AND auth_method <> 'reject'
                AND address NOT IN ('127.0.0.1', '::1', 'samehost', 'localhost')",
@@ -96,9 +96,9 @@ const CHECKS: &[Check] = &[
     server(
         "hba-never-reached",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s never counts: line %s comes before it and holds for all of the same', late.line_number,
+        "SELECT format('pg_hba.conf line %s is never used: line %s matches the same connections first', late.line_number,
                        min(early.line_number)),
-                'move it before that line, or remove it'
+                'Move the entry before that line, or remove it.'
          FROM pg_hba_file_rules late JOIN pg_hba_file_rules early ON early.line_number < late.line_number
          WHERE late.error IS NULL AND early.error IS NULL
            AND (early.type = late.type OR early.type = 'host' AND late.type LIKE 'host%')
@@ -117,69 +117,69 @@ const CHECKS: &[Check] = &[
     server(
         "password-md5",
         Severity::Warning,
-        "SELECT format('the password of %I is kept as an MD5 hash', rolname), format('in psql: \\password %I', rolname)
+        "SELECT format('the password of %I is stored as an MD5 hash', rolname), format('in psql: \\password %I', rolname)
          FROM pg_authid WHERE rolpassword LIKE 'md5%'",
     ),
     server(
         "password-encryption",
         Severity::Warning,
-        "SELECT format('new passwords are kept by %s', setting), 'password_encryption = scram-sha-256'
+        "SELECT format('new passwords are hashed with %s', setting), 'password_encryption = scram-sha-256'
          FROM pg_settings WHERE name = 'password_encryption' AND setting <> 'scram-sha-256'",
     ),
     server(
         "password-endless",
         Severity::Note,
-        "SELECT format('the password of %I never ends', rolname), format('ALTER ROLE %I VALID UNTIL ''...''', rolname)
+        "SELECT format('the password of %I never expires', rolname), format('ALTER ROLE %I VALID UNTIL ''...''', rolname)
          FROM pg_authid WHERE rolcanlogin AND rolpassword IS NOT NULL AND coalesce(rolvaliduntil, 'infinity') = 'infinity'",
     ),
     server(
         "no-tls",
         Severity::Warning,
-        "SELECT 'passwords and data cross the network as they are: ssl is off', 'ssl = on, with a certificate and its key'
+        "SELECT 'passwords and data are sent unencrypted: ssl is off', 'Set ssl = on, and configure a certificate and key.'
          WHERE NOT current_setting('ssl')::bool AND current_setting('listen_addresses') NOT IN ('', 'localhost', '127.0.0.1', '::1')",
     ),
     server(
         "old-tls",
         Severity::Warning,
-        "SELECT format('versions of TLS that are broken are taken (%s and newer)', coalesce(nullif(setting, ''), 'any')),
+        "SELECT format('insecure TLS versions are accepted (%s and newer)', coalesce(nullif(setting, ''), 'any')),
                 'ssl_min_protocol_version = TLSv1.2'
          FROM pg_settings WHERE name = 'ssl_min_protocol_version' AND setting NOT IN ('TLSv1.2', 'TLSv1.3')",
     ),
     server(
         "listens-everywhere",
         Severity::Note,
-        "SELECT format('the server listens on every address of its machine (%s)', setting), 'name the address that clients use'
+        "SELECT format('the server listens on every address of its machine (%s)', setting), 'Set listen_addresses to the address that clients use.'
          FROM pg_settings WHERE name = 'listen_addresses' AND setting ~ '(^|[ ,])([*]|0[.]0[.]0[.]0|::)($|[ ,])'",
     ),
     server(
         "checksums",
         Severity::Warning,
-        "SELECT 'a page that the disk damages is not noticed: there are no checksums',
-                'pg_checksums --enable on each node in turn, while its server is shut down'
+        "SELECT 'data checksums are disabled, so page corruption is not detected',
+                'Run pg_checksums --enable on each node in turn, while its server is shut down.'
          WHERE current_setting('data_checksums') <> 'on'",
     ),
     server(
         "folder-mode",
         Severity::Danger,
-        "SELECT format('other users of the machine can read the data directory (%s)', setting), 'chmod 700 it'
+        "SELECT format('other users of the machine can read the data directory (%s)', setting), 'Run chmod 700 on the data directory.'
          FROM pg_settings WHERE name = 'data_directory_mode' AND setting NOT IN ('0700', '0750')",
     ),
     server(
         "log-connections",
         Severity::Note,
-        "SELECT 'who connects is not logged', 'log_connections = on' FROM pg_settings
+        "SELECT 'connections are not logged', 'log_connections = on' FROM pg_settings
          WHERE name = 'log_connections' AND setting IN ('off', '')",
     ),
     server(
         "no-pgaudit",
         Severity::Note,
-        "SELECT 'who reads and changes what is not logged: pgaudit is not loaded', 'install pgaudit, and add it to shared_preload_libraries'
+        "SELECT 'data access is not logged: pgaudit is not loaded', 'Install pgaudit and add it to shared_preload_libraries.'
          WHERE current_setting('shared_preload_libraries') !~ 'pgaudit'",
     ),
     server(
         "end-of-life",
         Severity::Danger,
-        "SELECT format('PostgreSQL %s has had no security fixes since %s', major, ends), 'upgrade to a version that has them'
+        "SELECT format('PostgreSQL %s has had no security fixes since %s', major, ends), 'Upgrade to a supported major version.'
          FROM (VALUES (13, date '2025-11-13'), (14, date '2026-11-12'), (15, date '2027-11-11'), (16, date '2028-11-09'),
                       (17, date '2029-11-08'), (18, date '2030-11-14')) AS version (major, ends)
          WHERE major = current_setting('server_version_num')::int / 10000 AND ends < now()",
@@ -187,14 +187,14 @@ const CHECKS: &[Check] = &[
     database(
         "public-create",
         Severity::Warning,
-        "SELECT 'everybody can create objects in the schema public, and so stand in for others', 'REVOKE CREATE ON SCHEMA public FROM PUBLIC'
+        "SELECT 'any role can create objects in schema public, which can mask other objects', 'REVOKE CREATE ON SCHEMA public FROM PUBLIC'
          FROM pg_namespace, aclexplode(coalesce(nspacl, acldefault('n', nspowner))) AS right_of
          WHERE nspname = 'public' AND right_of.grantee = 0 AND right_of.privilege_type = 'CREATE'",
     ),
     database(
         "definer-path",
         Severity::Warning,
-        "SELECT format('%s runs with its owner''s rights and its caller''s search_path', p.oid::regprocedure),
+        "SELECT format('%s runs with its owner''s privileges and its caller''s search_path', p.oid::regprocedure),
                 format('ALTER ROUTINE %s SET search_path = pg_catalog, pg_temp, and the schemas that it needs before pg_temp',
                        p.oid::regprocedure)
          FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
@@ -205,7 +205,7 @@ const CHECKS: &[Check] = &[
     database(
         "extensions",
         Severity::Note,
-        "SELECT format('the extension %I reaches beyond the database', extname), format('if nobody needs it: DROP EXTENSION %I', extname)
+        "SELECT format('extension %I can access resources outside the database', extname), format('If it is unused: DROP EXTENSION %I', extname)
          FROM pg_extension
          WHERE extname IN ('plpython3u', 'plperlu', 'pltclu', 'plsh', 'file_fdw', 'adminpack', 'dblink', 'postgres_fdw')",
     ),

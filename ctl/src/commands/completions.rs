@@ -6,7 +6,7 @@ use crate::output;
 use clap::CommandFactory;
 use clap_complete::Shell;
 
-/// Prints a completion script for a shell
+/// Print a shell completion script
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -14,6 +14,7 @@ Examples:
   pgctl completions zsh > ~/.zfunc/_pgctl
   pgctl completions fish > ~/.config/fish/completions/pgctl.fish")]
 pub struct Args {
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -11,16 +11,16 @@ use crate::session::{Client, Intent, Session};
 use clap::Subcommand;
 use proto::control::{Assignment, ChangeSettingsRequest, GetSettingsRequest, Settings};
 
-/// Shows, checks and changes the settings of the cluster
+/// Show, validate and change the cluster configuration
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl config show
   pgctl config set sync_standbys=2 max_lag_bytes=4194304
-  pgctl config set postgres.work_mem=64MB      # PostgreSQL's own, on every node
+  pgctl config set postgres.work_mem=64MB      # a PostgreSQL parameter, on every node
   pgctl config edit
   pgctl config history
-  pgctl config check --profile lan-fast     # the arithmetic of a profile, without any agent")]
+  pgctl config check --profile lan-fast     # check a timing profile offline")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -28,18 +28,19 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Prints the settings, with their defaults
+    /// Show the settings and their defaults
     #[command(after_help = "Examples:\n  pgctl config show\n  pgctl config show --doc")]
     Show {
-        /// Also what each is for, and what may be given
+        /// Include the description and allowed values of each setting
         #[arg(long)]
         doc: bool,
     },
-    /// Changes settings, all of the given ones or none
+    /// Change one or more settings atomically
     #[command(after_help = "\
-PostgreSQL's own settings begin with `postgres.`. A server's programs look at them before they take effect; what waits for a restart
-is done by `pgctl restart --pending`. A node's own file stands over them. postgres.hba and postgres.ident are lines for pg_hba.conf
-and pg_ident.conf, in the place of those that were set before; @FILE reads them, or any value, from a file.
+Prefix PostgreSQL parameters with `postgres.`. They are validated with the PostgreSQL binaries before they take effect.
+Apply those that require a restart with `pgctl restart --pending`. Values in node.toml override them.
+postgres.hba and postgres.ident hold entries for pg_hba.conf and pg_ident.conf, and replace the entries set earlier.
+Use @FILE to read any value from a file.
 
 Examples:
   pgctl config set timing=lan-fast
@@ -47,56 +48,61 @@ Examples:
   pgctl config set postgres.max_connections=300 postgres.shared_buffers=4GB
   pgctl config set postgres.hba=@rules.conf")]
     Set {
+        /// Settings to change
         #[arg(required = true, value_name = "KEY=VALUE")]
         assignments: Vec<String>,
     },
-    /// Gives settings their defaults, or takes PostgreSQL's own away
+    /// Reset settings to their defaults, or remove PostgreSQL parameters
     #[command(after_help = "Examples:\n  pgctl config unset postgres.work_mem sync_mode")]
     Unset {
+        /// Settings to reset
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
-    /// Shows the versions of the settings: when, by whom, and what was changed
+    /// List configuration versions with their time, author and changes
     #[command(after_help = "Examples:\n  pgctl config history")]
     History,
-    /// Shows what differs between two versions; without any, what the last change did
+    /// Compare two configuration versions (default: show the last change)
     #[command(
         after_help = "Examples:\n  pgctl config diff\n  pgctl config diff 12\n  pgctl config diff 12 14"
     )]
     Diff {
+        /// Version to compare from (default: the previous version)
         #[arg(value_name = "VERSION")]
         from: Option<u64>,
-        /// The newest where none is named
+        /// Version to compare to (default: the latest version)
         #[arg(value_name = "VERSION")]
         to: Option<u64>,
     },
-    /// Makes the settings what they were in a version, as a new one
+    /// Restore an earlier configuration as a new version
     #[command(after_help = "Examples:\n  pgctl config rollback 12")]
     Rollback {
+        /// Version to restore, from `pgctl config history`
         #[arg(value_name = "VERSION")]
         version: u64,
-        /// Do not ask before the change
+        /// Do not prompt for confirmation
         #[arg(long, short = 'y')]
         yes: bool,
     },
-    /// Opens the settings in $VISUAL or $EDITOR
+    /// Edit the settings in $VISUAL or $EDITOR
     #[command(after_help = "Examples:\n  EDITOR=nano pgctl config edit")]
     Edit {
-        /// Do not ask before the change
+        /// Do not prompt for confirmation
         #[arg(long, short = 'y')]
         yes: bool,
     },
-    /// Prints the arithmetic of the timing, and what is wrong with values before they are set
+    /// Check the lease timing constraints and validate settings without applying them
     #[command(after_help = "\
 Examples:
-  pgctl config check                                     # the cluster's settings as they are
-  pgctl config check timing.promise_ms=2100              # as they would be
-  pgctl config check --profile wan                       # of a profile, without any agent
+  pgctl config check                                     # the current settings
+  pgctl config check timing.promise_ms=2100              # a proposed change
+  pgctl config check --profile wan                       # a timing profile, offline
   pgctl config check --profile default timing.fence_ms=100")]
     Check {
-        /// Start from a profile's terms and the defaults, and ask no agent
+        /// Start from this timing profile and the default settings, without contacting an agent
         #[arg(long, value_name = "PROFILE")]
         profile: Option<String>,
+        /// Proposed changes to validate
         #[arg(value_name = "KEY=VALUE")]
         assignments: Vec<String>,
     },
@@ -160,7 +166,7 @@ async fn change(frame: &Frame, version: u64, assignments: Vec<Assignment>) -> Re
 fn report(frame: &Frame, changed: &Settings) -> Result<(), Failure> {
     match frame.format {
         Format::Json => output::json(changed),
-        Format::Table => output::line(format!("the settings have version {} now", changed.version)),
+        Format::Table => output::line(format!("settings saved as version {}", changed.version)),
     }
 }
 
@@ -190,7 +196,8 @@ fn read_value(text: &str) -> Result<String, Failure> {
     let Some(file) = text.strip_prefix('@') else {
         return Ok(text.to_owned());
     };
-    std::fs::read_to_string(file).map_err(|error| Failure::usage(format!("{file}: {error}")))
+    std::fs::read_to_string(file)
+        .map_err(|error| Failure::usage(format!("could not read the value from file \"{file}\": {error}")))
 }
 
 fn parse(given: &[String]) -> Result<Vec<Assignment>, Failure> {
@@ -201,7 +208,7 @@ fn parse(given: &[String]) -> Result<Vec<Assignment>, Failure> {
             unset: false,
         }),
         _ => Err(Failure::usage(format!(
-            "{text:?} is no assignment: give KEY=VALUE, such as sync_standbys=2"
+            "invalid assignment {text:?}: expected KEY=VALUE, such as sync_standbys=2"
         ))),
     };
     given.iter().map(assignment).collect()

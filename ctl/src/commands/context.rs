@@ -7,7 +7,7 @@ use crate::output::{self, Format};
 use clap::Subcommand;
 use std::path::{Path, PathBuf};
 
-/// Keeps the agents' addresses in a file, so that --endpoint need not be given
+/// Save agent addresses, so that later commands do not need --endpoint
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -23,14 +23,14 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Writes the context file
+    /// Save agent addresses in the context file
     #[command(after_help = "Examples:\n  pgctl context set 10.0.0.1 10.0.0.2 10.0.0.3")]
     Set {
-        /// Agents, as host[:port]; tried in this order
+        /// Agent addresses, tried in order; the port is optional
         #[arg(required = true, value_name = "HOST:PORT")]
         endpoints: Vec<String>,
     },
-    /// Prints the context, and where its file is
+    /// Show the context and the path of its file
     #[command(after_help = "Examples:\n  pgctl context show -o json")]
     Show,
 }
@@ -49,15 +49,15 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             let path = store(&contexts)?;
             match format {
                 Format::Json => output::json(&context),
-                Format::Table => output::line(format!("{} is written", path.display())),
+                Format::Table => output::line(format!("context saved in \"{}\"", path.display())),
             }
         }
         Verb::Show => {
             let contexts = load_all()?.unwrap_or_default();
             let of_one = load(globals.cluster.as_deref())?;
             let Some(context) = of_one.or_else(|| contexts.clusters.values().next().cloned()) else {
-                let message = format!("there is no context ({} is missing)", path()?.display());
-                let next = "pgctl context set HOST:PORT ...".to_owned();
+                let message = format!("no context is saved in \"{}\"", path()?.display());
+                let next = "Run \"pgctl context set HOST:PORT ...\".".to_owned();
                 return Err(Failure::Refused {
                     id: "no-context".to_owned(),
                     message,
@@ -92,5 +92,6 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 }
 
 fn absolute(file: &Path) -> Result<PathBuf, Failure> {
-    std::path::absolute(file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))
+    std::path::absolute(file)
+        .map_err(|error| Failure::usage(format!("could not resolve path \"{}\": {error}", file.display())))
 }

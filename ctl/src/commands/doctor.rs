@@ -5,7 +5,7 @@ use crate::failure::Failure;
 use crate::output::Format;
 use std::process::ExitCode;
 
-/// Looks for what clogs a server: old transactions, dead rows, slots that hold WAL, indexes that are not valid
+/// Check a server for bloat, old transactions, retained WAL and invalid indexes
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -15,13 +15,13 @@ Examples:
   pgctl doctor --metrics > /var/lib/prometheus/node-exporter/pgctl.prom
 
 Exit codes:
-  0  nothing at or above the threshold
-  1  findings at or above the threshold, or a question without an answer
-  2  the command line makes no sense")]
+  0  no findings at or above the threshold
+  1  findings at or above the threshold, or a check could not run
+  2  invalid command line")]
 pub struct Args {
     #[command(flatten)]
     common: checks::Common,
-    /// As numbers for Prometheus: for the textfile collector of its node exporter
+    /// Print Prometheus metrics for the node exporter's textfile collector
     #[arg(long)]
     metrics: bool,
 }
@@ -38,17 +38,17 @@ const CHECKS: &[Check] = &[
         "wraparound",
         Severity::Danger,
         // At 2,100 million the server takes no writes any more.
-        "SELECT format('%I has rows that were last frozen %s million transactions ago; at 2100 the server takes no writes', datname,
+        "SELECT format('%I has rows that were last frozen %s million transactions ago; at 2100 million, wraparound protection stops writes', datname,
                        greatest(age(datfrozenxid), mxid_age(datminmxid)) / 1000000),
-                format('in %I: VACUUM (FREEZE, VERBOSE); first end what holds it back (old-transaction, prepared, slot-xmin)', datname)
+                format('Resolve any old-transaction, prepared and slot-xmin findings, then run VACUUM (FREEZE, VERBOSE) in database %I.', datname)
          FROM pg_database WHERE greatest(age(datfrozenxid), mxid_age(datminmxid)) > 1000000000",
     ),
     server(
         "old-transaction",
         Severity::Warning,
-        "SELECT format('process %s of %s has a transaction open since %s (%s)', pid, coalesce(usename, 'the server'),
+        "SELECT format('process %s of %s has had a transaction open since %s (%s)', pid, coalesce(usename, 'the server'),
                        date_trunc('second', xact_start), coalesce(state, backend_type)),
-                format('SELECT pg_terminate_backend(%s), and idle_in_transaction_session_timeout for the next one', pid)
+                format('Run SELECT pg_terminate_backend(%s), and consider setting idle_in_transaction_session_timeout.', pid)
          FROM pg_stat_activity
          WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
            AND (xact_start < now() - interval '1 hour'
@@ -57,7 +57,7 @@ const CHECKS: &[Check] = &[
     server(
         "prepared",
         Severity::Warning,
-        "SELECT format('the prepared transaction %L of %I is open since %s', gid, owner, date_trunc('second', prepared)),
+        "SELECT format('the prepared transaction %L of %I has been open since %s', gid, owner, date_trunc('second', prepared)),
                 format('in %I: COMMIT PREPARED %L, or ROLLBACK PREPARED %L', database, gid, gid)
          FROM pg_prepared_xacts WHERE prepared < now() - interval '10 minutes'",
     ),
@@ -73,9 +73,9 @@ const CHECKS: &[Check] = &[
     server(
         "slot-wal",
         Severity::Warning,
-        "SELECT format('the slot %I, which nobody uses, holds %s of WAL', slot_name, pg_size_pretty(held)),
-                CASE WHEN pg_is_in_recovery() THEN 'leave it: agents keep copies of the primary''s slots for a failover; ask pgctl doctor there'
-                     ELSE format('bring its consumer back, or SELECT pg_drop_replication_slot(%L)', slot_name) END
+        "SELECT format('inactive replication slot %I retains %s of WAL', slot_name, pg_size_pretty(held)),
+                CASE WHEN pg_is_in_recovery() THEN 'Keep this slot: agents copy the primary''s slots for failover. Run pgctl doctor on the primary.'
+                     ELSE format('Reconnect its consumer, or run SELECT pg_drop_replication_slot(%L).', slot_name) END
          FROM (SELECT slot_name, active, pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn()
                                                               ELSE pg_current_wal_lsn() END, restart_lsn) AS held
                FROM pg_replication_slots) AS slot
@@ -84,16 +84,16 @@ const CHECKS: &[Check] = &[
     server(
         "slot-xmin",
         Severity::Warning,
-        "SELECT format('the slot %I keeps dead rows of the last %s million transactions', slot_name,
+        "SELECT format('replication slot %I retains dead rows of the last %s million transactions', slot_name,
                        greatest(age(xmin), age(catalog_xmin)) / 1000000),
-                CASE WHEN pg_is_in_recovery() THEN 'leave it: agents keep copies of the primary''s slots for a failover; ask pgctl doctor there'
-                     ELSE format('bring its consumer back, or SELECT pg_drop_replication_slot(%L)', slot_name) END
+                CASE WHEN pg_is_in_recovery() THEN 'Keep this slot: agents copy the primary''s slots for failover. Run pgctl doctor on the primary.'
+                     ELSE format('Reconnect its consumer, or run SELECT pg_drop_replication_slot(%L).', slot_name) END
          FROM pg_replication_slots WHERE greatest(age(xmin), age(catalog_xmin)) > 10000000",
     ),
     server(
         "connections",
         Severity::Warning,
-        "SELECT format('%s of %s connections are in use', used, allowed), 'a pooler before the server, or a higher max_connections'
+        "SELECT format('%s of %s connections are in use', used, allowed), 'Use a connection pooler, or increase max_connections.'
          FROM (SELECT count(*) AS used, current_setting('max_connections')::int AS allowed
                FROM pg_stat_activity WHERE backend_type = 'client backend') AS clients
          WHERE used > allowed * 0.8",
@@ -101,34 +101,34 @@ const CHECKS: &[Check] = &[
     server(
         "archiver",
         Severity::Danger,
-        "SELECT format('WAL is not archived: %s failed at %s', last_failed_wal, date_trunc('second', last_failed_time)),
-                'see the server''s log, and pgctl wal status'
+        "SELECT format('archiving of WAL file %s failed at %s', last_failed_wal, date_trunc('second', last_failed_time)),
+                'Check the server log and pgctl wal status.'
          FROM pg_stat_archiver
          WHERE last_failed_time > coalesce(last_archived_time, '-infinity') AND last_failed_time > now() - interval '1 day'",
     ),
     server(
         "restart-pending",
         Severity::Note,
-        "SELECT format('%s takes effect with the next start', string_agg(name, ', ' ORDER BY name)), 'restart the server when it suits'
+        "SELECT format('a restart is required to apply %s', string_agg(name, ', ' ORDER BY name)), 'Restart the server at a convenient time.'
          FROM pg_settings WHERE pending_restart HAVING count(*) > 0",
     ),
     server(
         "autovacuum-off",
         Severity::Danger,
-        "SELECT format('%s is off: nothing removes dead rows', name), format('%s = on', name)
+        "SELECT format('%s is off: dead rows are not removed automatically', name), format('%s = on', name)
          FROM pg_settings WHERE name IN ('autovacuum', 'track_counts') AND setting = 'off'",
     ),
     server(
         "standby-conflicts",
         Severity::Note,
-        "SELECT format('%s queries on %I were cancelled for the replay of WAL', conflicts, datname),
-                'hot_standby_feedback = on, or a longer max_standby_streaming_delay'
+        "SELECT format('%s queries on %I were canceled due to conflicts with recovery', conflicts, datname),
+                'Enable hot_standby_feedback, or increase max_standby_streaming_delay.'
          FROM pg_stat_database WHERE pg_is_in_recovery() AND conflicts > 0",
     ),
     database(
         "invalid-index",
         Severity::Warning,
-        "SELECT format('the index %s is not valid: it is written to and never read', indexrelid::regclass),
+        "SELECT format('index %s is invalid: it is maintained but never used by queries', indexrelid::regclass),
                 format('REINDEX INDEX CONCURRENTLY %s, or DROP INDEX CONCURRENTLY', indexrelid::regclass)
          FROM pg_index
          WHERE NOT indisvalid AND NOT EXISTS (SELECT FROM pg_stat_progress_create_index AS made WHERE made.index_relid = indexrelid)",
@@ -138,13 +138,13 @@ const CHECKS: &[Check] = &[
         Severity::Warning,
         "SELECT format('%s of the rows in %s are dead; the last vacuum was %s', round(100.0 * n_dead_tup / (n_live_tup + n_dead_tup)) || ' %',
                        relid::regclass, coalesce(date_trunc('second', greatest(last_vacuum, last_autovacuum))::text, 'never')),
-                format('VACUUM (VERBOSE) %s; it says what holds it back', relid::regclass)
+                format('Run VACUUM (VERBOSE) %s. Its output shows why rows cannot be removed.', relid::regclass)
          FROM pg_stat_user_tables WHERE n_dead_tup > 100000 AND n_dead_tup > n_live_tup / 4",
     ),
     database(
         "table-wraparound",
         Severity::Danger,
-        "SELECT format('%s was last frozen %s million transactions ago, which autovacuum should not have let happen', oid::regclass,
+        "SELECT format('%s was last frozen %s million transactions ago, more than twice autovacuum_freeze_max_age', oid::regclass,
                        age(relfrozenxid) / 1000000),
                 format('VACUUM (FREEZE, VERBOSE) %s', oid::regclass)
          FROM pg_class
@@ -153,8 +153,8 @@ const CHECKS: &[Check] = &[
     database(
         "sequence-end",
         Severity::Danger,
-        "SELECT format('%I.%I has used %s %% of its numbers', schemaname, sequencename, round(100 * last_value::numeric / max_value)),
-                'ALTER SEQUENCE ... AS bigint, and the column that takes its numbers'
+        "SELECT format('sequence %I.%I has used %s%% of its range', schemaname, sequencename, round(100 * last_value::numeric / max_value)),
+                'Run ALTER SEQUENCE ... AS bigint, and change the column that uses the sequence to bigint.'
          FROM pg_sequences WHERE increment_by > 0 AND NOT cycle AND last_value::numeric > 0.8 * max_value",
     ),
 ];

@@ -13,14 +13,14 @@ use proto::control::Cluster;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// Prints a libpq connection string that names every server and finds the right one
+/// Print a multi-host libpq connection string for the cluster
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   psql \"$(pgctl dsn)\"
   psql \"$(pgctl dsn --role replica --dbname app --user reader)\"
   pgctl dsn --role balanced --for jdbc
-  pgctl dsn --tls ~/.postgresql/main.crt      # encrypted, and with nobody in between
+  pgctl dsn --tls ~/.postgresql/main.crt      # use TLS and verify the server
   pgctl dsn explain 'service=app sslmode=require'")]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
@@ -34,16 +34,16 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Prints the options that a connection string sets, as libpq reads it; exit code 2 where libpq refuses it
+    /// Parse a connection string as libpq does and print its options; exit with code 2 if it is invalid
     #[command(after_help = "Examples:\n  pgctl dsn parse 'postgresql://ann@[::1]:5433/app?ssl=true' -o json")]
     Parse {
-        /// Keywords and values, or a URI
+        /// Connection string in libpq keyword/value or URI format
         string: String,
     },
-    /// Prints every option that is in force for a connection string, and where it comes from
+    /// Show the effective options of a connection string and the source of each
     #[command(after_help = "Examples:\n  pgctl dsn explain 'host=db1 dbname=app'\n  pgctl dsn explain ''")]
     Explain {
-        /// Keywords and values, or a URI
+        /// Connection string in libpq keyword/value or URI format
         string: String,
     },
 }
@@ -51,16 +51,16 @@ enum Verb {
 /// What is asked of the string.
 #[derive(Debug, clap::Args)]
 pub struct Wanted {
-    /// Which server is wanted
+    /// Type of server to connect to
     #[arg(long, value_enum, default_value = "primary")]
     role: Role,
-    /// The database
+    /// Database name
     #[arg(long, value_name = "NAME")]
     dbname: Option<String>,
-    /// The user
+    /// Database user name
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Encrypted, and only with the cluster's own servers: by what they are known is written into this file
+    /// Require TLS with server verification, and write the cluster's CA certificates to this file
     #[arg(long, value_name = "FILE")]
     tls: Option<PathBuf>,
 }
@@ -68,27 +68,27 @@ pub struct Wanted {
 /// Who is to read it.
 #[derive(Debug, clap::Args)]
 struct Form {
-    /// As a URI
+    /// Print the connection string as a URI
     #[arg(long)]
     uri: bool,
-    /// In the form that a driver takes
+    /// Print the connection string in this driver's format
     #[arg(long = "for", value_enum, value_name = "DRIVER", conflicts_with = "uri")]
     driver: Option<Driver>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Role {
-    /// The one that takes writes
+    /// The primary
     #[value(alias = "read-write")]
     Primary,
-    /// Whichever answers first
+    /// The first server that responds
     Any,
     /// A standby if there is one (libpq 14 or newer)
     #[value(alias = "prefer-standby")]
     Replica,
-    /// A server that takes no writes, and no other
+    /// Only a read-only server
     ReadOnly,
-    /// Any, each connection another one (libpq 16 or newer)
+    /// A random server for each connection (libpq 16 or newer)
     Balanced,
 }
 
@@ -137,8 +137,8 @@ async fn servers(frame: &Frame, wanted: &Wanted) -> Result<Vec<(String, String)>
     if hosts.is_empty() {
         return Err(Failure::Refused {
             id: "no-server".to_owned(),
-            message: "no member has told its server's address yet".to_owned(),
-            next: "pgctl list".to_owned(),
+            message: "no member has reported its PostgreSQL address yet".to_owned(),
+            next: "Check the members with \"pgctl list\".".to_owned(),
         });
     }
     if let Some(file) = &wanted.tls {

@@ -9,7 +9,7 @@ use proto::control::{Event, EventsRequest};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Tells what happened lately, and with --follow what happens from now on
+/// Show or follow recent cluster events
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -17,10 +17,10 @@ Examples:
   pgctl events --follow
   pgctl events -o json        # one JSON document per line")]
 pub struct Args {
-    /// Go on, until Ctrl-C; goes over to another agent when one goes away
+    /// Print new events until interrupted; reconnect to another agent if the connection is lost
     #[arg(long, short = 'f')]
     follow: bool,
-    /// Only the newest so many of the past
+    /// Number of most recent events to show
     #[arg(long, value_name = "COUNT")]
     last: Option<usize>,
 }
@@ -37,7 +37,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     }
     loop {
         next = follow(frame, next).await?;
-        eprintln!("the agent went away; asking the others");
+        eprintln!("connection to the agent lost; reconnecting");
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
@@ -54,7 +54,7 @@ pub(super) async fn events(frame: &Frame, from: u64) -> Result<VecDeque<Event>, 
             Ok(None) => return Ok(events),
             Err(status) => {
                 return Err(Failure::local(format!(
-                    "the events broke off: {}",
+                    "could not receive events: {}",
                     status.message()
                 )));
             }

@@ -10,19 +10,19 @@ use proto::control::{ExplainRequest, Gate};
 /// A node tells of itself several times a second.
 const SILENT_MS: u64 = 5_000;
 
-/// Says why the cluster does what it does: every gate, what was found, what would open it
+/// Explain the cluster's decisions: each check, its result and how to unblock it
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl explain
-  pgctl explain --shut        # only what stands in the way
-  pgctl explain --node n2     # only what n2 says of itself
+  pgctl explain --shut        # only blocked checks
+  pgctl explain --node n2     # only the checks of n2
   pgctl explain -o json | jq '.cluster[] | select(.open | not)'")]
 pub struct Args {
-    /// Only the gates that are shut
+    /// Show only blocked checks
     #[arg(long)]
     shut: bool,
-    /// Only what one node says of itself, and not the coordinator
+    /// Show only this node's checks, without the coordinator's
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 }
@@ -42,8 +42,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         if told.nodes.is_empty() {
             return Err(Failure::Refused {
                 id: "not-a-member".to_owned(),
-                message: format!("{name:?} is not a member of the cluster"),
-                next: "choose a node of `pgctl list`".to_owned(),
+                message: format!("node {name:?} is not a member of the cluster"),
+                next: "Choose a node from \"pgctl list\".".to_owned(),
             });
         }
     }
@@ -57,19 +57,20 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         gates(&told.cluster)?;
     } else {
         output::line(format!(
-            "The coordinator is not reached: {}",
+            "Could not reach the coordinator: {}",
             told.cluster_unreachable
         ))?;
     }
     for node in &told.nodes {
-        let age = node
-            .report_age_ms
-            .map_or_else(|| "nothing heard".to_owned(), |age| format!("{} ago", span(age)));
+        let age = node.report_age_ms.map_or_else(
+            || "no report received".to_owned(),
+            |age| format!("{} ago", span(age)),
+        );
         output::line(format!("\n{} ({age}):", node.node))?;
         let silent = node.report_age_ms.is_none_or(|age| age > SILENT_MS);
         if silent {
             output::line(
-                "  it does not report: is its machine up, the network open, and its agent running (systemctl status pgctl-agent)?",
+                "  This node is not reporting. Check its machine, the network and its agent (systemctl status pgctl-agent).",
             )?;
         }
         if !silent || !node.gates.is_empty() {
@@ -81,10 +82,10 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
 
 fn gates(gates: &[Gate]) -> Result<(), Failure> {
     if gates.is_empty() {
-        return output::line("  nothing stands in the way");
+        return output::line("  no blocked checks");
     }
     let row = |gate: &Gate| {
-        let mark = if gate.open { "open" } else { "SHUT" };
+        let mark = if gate.open { "passed" } else { "BLOCKED" };
         vec![
             mark.to_owned(),
             gate.id.clone(),

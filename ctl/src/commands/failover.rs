@@ -8,27 +8,27 @@ use crate::session::{Intent, Session};
 use crate::wall_time::span;
 use proto::control::{FailoverRequest, FailoverRisk, PreviewFailoverRequest};
 
-/// Promotes one node by order, after saying what may be lost
+/// Promote a standby manually, after showing the possible data loss
 ///
-/// For when the primary is gone and the cluster does not fail over by itself (see `pgctl explain`). While the primary is
-/// well, `pgctl switchover` is the command: it loses nothing.
+/// Use this command when the primary has failed and automatic failover is blocked (see `pgctl explain`). If the primary
+/// is healthy, use `pgctl switchover`, which loses no data.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pgctl failover --to n3 --preview             # what would be lost, and nothing else
+  pgctl failover --to n3 --preview             # only show the possible data loss
   pgctl failover --to n3                       # refused if acknowledged commits may be lost
-  pgctl failover --to n3 --accept-data-loss    # says how much, and asks")]
+  pgctl failover --to n3 --accept-data-loss    # shows the amount and prompts")]
 pub struct Args {
-    /// The new primary
+    /// Node to promote
     #[arg(long, value_name = "NODE")]
     to: String,
-    /// Promote it although acknowledged commits may be lost
+    /// Promote the node even if acknowledged commits may be lost
     #[arg(long)]
     accept_data_loss: bool,
-    /// Only say what would be lost
+    /// Show the possible data loss without promoting
     #[arg(long, conflicts_with_all = ["accept_data_loss", "yes"])]
     preview: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -50,10 +50,10 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         return Err(Failure::Refused {
             id: "data-loss-not-accepted".to_owned(),
             message: format!(
-                "{} may lack acknowledged commits, and --accept-data-loss was not given",
+                "cannot promote node \"{}\": it may lack acknowledged commits",
                 risk.to
             ),
-            next: "bring back the nodes that `pgctl explain` names, or repeat with --accept-data-loss"
+            next: "Bring back the nodes listed by \"pgctl explain\", or repeat the command with --accept-data-loss."
                 .to_owned(),
         });
     }
@@ -73,8 +73,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
 fn describe(risk: &FailoverRisk) -> Vec<String> {
     let age = |ms: Option<u64>| {
         ms.map_or_else(
-            || "never heard of".to_owned(),
-            |ms| format!("heard of {} ago", span(ms)),
+            || "no report received".to_owned(),
+            |ms| format!("last report {} ago", span(ms)),
         )
     };
     let mut lines = vec![
@@ -91,20 +91,18 @@ fn describe(risk: &FailoverRisk) -> Vec<String> {
         ),
     ];
     lines.push(if risk.acknowledged_is_safe {
-        "at risk: nothing that was acknowledged".to_owned()
+        "at risk: no acknowledged commits".to_owned()
     } else {
         format!(
             "at risk: {} of WAL, commits of at most the last {}",
-            risk.bytes_at_risk.map_or_else(
-                || "an unknown amount".to_owned(),
-                |count| format!("{} ({count} bytes)", bytes(count))
-            ),
+            risk.bytes_at_risk
+                .map_or_else(|| "an unknown amount".to_owned(), bytes),
             risk.span_at_risk_ms.map_or_else(|| "(unknown)".to_owned(), span),
         )
     });
     if !risk.target_ready {
         lines.push(format!(
-            "{} is no running standby now, and cannot be promoted before it is one",
+            "node \"{}\" cannot be promoted until it is a running standby",
             risk.to
         ));
     }
@@ -126,7 +124,7 @@ mod tests {
         };
         assert_eq!(
             describe(&risk)[2],
-            "at risk: 4.0 kB (4096 bytes) of WAL, commits of at most the last 2.5 s"
+            "at risk: 4.0 kB of WAL, commits of at most the last 2.5 s"
         );
         let unknown = FailoverRisk {
             bytes_at_risk: None,
@@ -138,6 +136,6 @@ mod tests {
             acknowledged_is_safe: true,
             ..risk
         };
-        assert_eq!(describe(&safe)[2], "at risk: nothing that was acknowledged");
+        assert_eq!(describe(&safe)[2], "at risk: no acknowledged commits");
     }
 }

@@ -12,7 +12,7 @@ use proto::control::{
 };
 use std::time::Duration;
 
-/// Keeps a node out until `pgctl unfence`: it holds no lease, and its server is stopped and not started
+/// Stop PostgreSQL on a node and prevent its restart and promotion until `pgctl unfence`
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -22,60 +22,63 @@ Examples:
   pgctl fence n2 --reason 'memory errors'
   pgctl unfence n2
   pgctl fence n1 --yes-fence-primary      # n1 is the primary: this is a failover
-  pgctl fence test n2                     # who can reach the fence device of n2?
-  pgctl fence test n2 --off               # really turns the machine of n2 off
-  pgctl fence confirm n1                  # I have seen that the lost primary n1 is off"
+  pgctl fence test n2                     # test the fence device of n2 from each agent
+  pgctl fence test n2 --off               # power off the machine of n2
+  pgctl fence confirm n1                  # confirm that the failed primary n1 is off"
 )]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
-    /// The node to keep out
+    /// Node to fence
     #[arg(required = true, value_name = "NODE")]
     node: Option<String>,
-    /// Why; shown by list, status and explain
+    /// Reason, shown by list, status and explain
     #[arg(long, default_value = "")]
     reason: String,
-    /// Fence it even if it is the primary, which makes another node take over
+    /// Fence the node even if it is the primary, which causes a failover
     #[arg(long)]
     yes_fence_primary: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Asks the fence devices of every other agent whether a node's machine is on
+    /// Query a node's power state through the fence devices of all other agents
     ///
-    /// Any of the agents may have to turn the machine off one day, so each is asked with its own configuration. Nothing
-    /// is turned off without --off. Exit code 1 if an agent does not reach the device.
+    /// Any agent may have to power off the machine, so each one tests its own configuration. No machine is powered off
+    /// without --off. The exit code is 1 if an agent cannot reach the device.
     #[command(after_help = "\
 Examples:
   pgctl fence test n2
   pgctl fence test n2 -o json | jq '.results[] | select(.error != \"\")'
   pgctl fence test n2 --off")]
     Test {
+        /// Node whose fence device to test
         #[arg(value_name = "NODE")]
         node: String,
-        /// Then really turn the machine off
+        /// Power off the machine after the test
         #[arg(long)]
         off: bool,
-        /// Turn it off even if it is the primary
+        /// Power off the machine even if the node is the primary
         #[arg(long, requires = "off")]
         yes_fence_primary: bool,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(long, short = 'y')]
         yes: bool,
     },
-    /// Gives your word that the machine of a lost primary is off, where its fence device cannot
+    /// Confirm manually that the machine of a failed primary is powered off
     ///
-    /// With stonith = required nothing fails over before a device says that the old primary is off. If the device is
-    /// broken and you have seen that the machine is off, say so. If it is not off, commits may be lost.
+    /// With stonith = required, failover waits until a fence device reports that the old primary is off. Use this
+    /// command if the device is broken and you have verified that the machine is off. If it is still running, commits
+    /// may be lost.
     #[command(after_help = "Examples:\n  pgctl fence confirm n1")]
     Confirm {
+        /// Node whose machine is powered off
         #[arg(value_name = "NODE")]
         node: String,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(long, short = 'y')]
         yes: bool,
     },
@@ -91,7 +94,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             yes,
         }) => {
             if *off {
-                confirm(&format!("Turn the machine of {node} off?"), *yes)?;
+                confirm(&format!("Power off the machine of {node}?"), *yes)?;
             }
             let request = TestFenceRequest {
                 name: node.clone(),
@@ -103,7 +106,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         Some(Verb::Confirm { node, yes }) => {
             confirm(
                 &format!(
-                    "Have you seen that the machine of {node} is off? If it is not, commits may be lost."
+                    "Have you verified that the machine of {node} is off? If it is not, commits may be lost."
                 ),
                 *yes,
             )?;
@@ -113,21 +116,27 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             };
             let ask = async |mut client: Client| client.confirm_off(request.clone()).await;
             let change = frame.session.call(Intent::Write, ask).await?;
-            let done =
-                format!("noted: {node} is off; see `pgctl explain` for what else a failover waits for");
-            report(frame, &change, &done, "that was known already")
+            let done = format!(
+                "recorded that {node} is off; \"pgctl explain\" shows whether failover is still blocked"
+            );
+            report(
+                frame,
+                &change,
+                &done,
+                "the node is already recorded as powered off",
+            )
         }
     }
 }
 
 async fn fence(frame: &Frame, args: &Args) -> Result<(), Failure> {
     let Some(node) = &args.node else {
-        return Err(Failure::usage("which node? pgctl fence NODE"));
+        return Err(Failure::usage("no node specified; usage: pgctl fence NODE"));
     };
     let question = if args.yes_fence_primary {
-        format!("End the server of {node} at once, and let another node take over if it is the primary?")
+        format!("Kill PostgreSQL on {node} immediately, and fail over if it is the primary?")
     } else {
-        format!("Stop the server of {node} and keep it stopped?")
+        format!("Stop PostgreSQL on {node} and keep it stopped?")
     };
     confirm(&question, args.yes)?;
     let request = FenceNodeRequest {
@@ -138,8 +147,9 @@ async fn fence(frame: &Frame, args: &Args) -> Result<(), Failure> {
     };
     let ask = async |mut client: Client| client.fence_node(request.clone()).await;
     let change = frame.session.call(Intent::Write, ask).await?;
-    let done = format!("{node} is fenced: it holds no lease and runs no server until `pgctl unfence {node}`");
-    report(frame, &change, &done, "it was fenced already")
+    let done =
+        format!("{node} is fenced: it cannot run PostgreSQL or be promoted until \"pgctl unfence {node}\"");
+    report(frame, &change, &done, "the node is already fenced")
 }
 
 async fn test(frame: &Frame, request: TestFenceRequest) -> Result<(), Failure> {
@@ -200,8 +210,8 @@ fn verdict(test: &FenceTest, off: bool) -> Result<(), Failure> {
     if off && turned_off.is_none_or(|result| !result.error.is_empty() || result.power != "off") {
         return refuse(
             "not-turned-off",
-            format!("the machine of {node} was not turned off"),
-            "see the detail above; nothing else was done",
+            format!("could not power off the machine of node \"{node}\""),
+            "See the details above. No other action was taken.",
         );
     }
     let blind: Vec<&str> = test
@@ -215,8 +225,11 @@ fn verdict(test: &FenceTest, off: bool) -> Result<(), Failure> {
     }
     refuse(
         "device-not-reached",
-        format!("{} could not ask the device of {node}", blind.join(", ")),
-        "give fencing.devices of those nodes the same entry as the others', and let them reach the device",
+        format!(
+            "{} could not query the fence device of node \"{node}\"",
+            blind.join(", ")
+        ),
+        "Check that these nodes have the same fencing.devices entry as the others and can reach the device.",
     )
 }
 
@@ -244,7 +257,10 @@ mod tests {
         test.results[1] = said("n3", "", "no route");
         let failure = verdict(&test, false).expect_err("n3 is blind");
         assert_eq!(failure.code(), 1);
-        assert!(format!("{failure:?}").contains("n3 could not ask"), "{failure:?}");
+        assert!(
+            format!("{failure:?}").contains("n3 could not query"),
+            "{failure:?}"
+        );
     }
 
     #[test]

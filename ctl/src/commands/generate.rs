@@ -12,7 +12,7 @@ const HAPROXY: &str = include_str!("../../../deploy/haproxy/haproxy.cfg");
 const ALERTS: &str = include_str!("../../../deploy/prometheus/alerts.yml");
 const GRAFANA: &str = include_str!("../../../deploy/grafana/pgctl.json");
 
-/// Prints the configuration of a program around the cluster, with the cluster's addresses
+/// Generate configuration for proxies and monitoring tools, with the cluster's addresses
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -22,33 +22,33 @@ Examples:
   pgctl generate keepalived --address 10.0.0.100/24 --interface eth0
   pgctl generate pgbouncer")]
 pub struct Args {
-    /// For which program
+    /// Configuration to generate
     #[arg(value_enum)]
     program: Program,
-    /// For keepalived: the address that follows the primary
+    /// For keepalived: the virtual IP (VIP) address
     #[arg(long, value_name = "IP/BITS")]
     address: Option<String>,
-    /// For keepalived: whose file it is, where the agents do not listen on the loopback address
+    /// For keepalived: the node that will use the file, if the agents do not listen on the loopback address
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// For keepalived: the network interface that gets it
+    /// For keepalived: the network interface of the virtual IP
     #[arg(long, value_name = "NAME")]
     interface: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Program {
-    /// Port 5000 leads to the primary, 5001 to the standbys
+    /// HAProxy, routing port 5000 to the primary and port 5001 to the standbys
     Haproxy,
-    /// A pooler behind which HAProxy finds the primary, on the same machine
+    /// PgBouncer, connecting to the primary through HAProxy on the same machine
     Pgbouncer,
-    /// Scrapes every agent
+    /// Prometheus scrape configuration for all agents
     Prometheus,
-    /// Alerts for Prometheus
+    /// Prometheus alerting rules
     Alerts,
-    /// A dashboard
+    /// Grafana dashboard
     Grafana,
-    /// An address that follows the primary
+    /// keepalived, managing a virtual IP on the primary
     Keepalived,
 }
 
@@ -74,7 +74,12 @@ fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
     };
     let named = args.node.as_ref().map(|name| {
         let member = cluster.members.iter().find(|member| member.name == *name);
-        member.ok_or_else(|| Failure::usage(format!("{name} is no node of {}", cluster.name)))
+        member.ok_or_else(|| {
+            Failure::usage(format!(
+                "node \"{name}\" is not a member of cluster \"{}\"",
+                cluster.name
+            ))
+        })
     });
     let named = named.transpose()?.map(|member| member.http.clone());
     let port = cluster
@@ -101,7 +106,7 @@ fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
 
 /// Transactions share server connections. `auth_query` and TLS are the operator's affair.
 const PGBOUNCER: &str = "\
-; PgBouncer before a pgctl cluster: HAProxy on this machine (`pgctl generate haproxy`) finds the primary.
+; PgBouncer for a pgctl cluster: HAProxy on this machine (`pgctl generate haproxy`) finds the primary.
 [databases]
 * = host=127.0.0.1 port=5000
 
@@ -111,7 +116,7 @@ listen_port = 6432
 auth_type = scram-sha-256
 auth_file = /etc/pgbouncer/userlist.txt
 pool_mode = transaction
-; A connection that was cut by a switchover is made anew at once, and a client waits meanwhile.
+; Reconnect quickly after a switchover. Clients wait until the connection is restored.
 server_login_retry = 1
 server_connect_timeout = 5
 query_wait_timeout = 60
@@ -138,7 +143,7 @@ fn haproxy(cluster: &Cluster) -> Result<String, Failure> {
     if own.is_empty() {
         return Err(Failure::refused(
             "no-servers",
-            "no node has told the addresses of its server and health checks yet",
+            "no node has reported its PostgreSQL and health check addresses yet",
         ));
     }
     let mut text = String::new();

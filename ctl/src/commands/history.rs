@@ -6,18 +6,18 @@ use crate::output::{self, Format, bytes, or_dash};
 use crate::wall_time::{span, utc};
 use proto::control::{EpochRecord, StonithProof};
 
-/// Lists the epochs: when, who, why, how long until writable, timeline and LSN
+/// Show the history of failovers and switchovers, with cause, time until writable, timeline and LSN
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl history
-  pgctl history --last 5 --proof     # with the gates that stood open
+  pgctl history --last 5 --proof     # include the promotion checks
   pgctl history -o json | jq '.[-1].why'")]
 pub struct Args {
-    /// Only the newest so many
+    /// Number of most recent epochs to show
     #[arg(long, value_name = "COUNT")]
     last: Option<usize>,
-    /// Also what was proven before each grant
+    /// Include the checks that passed before each promotion
     #[arg(long)]
     proof: bool,
 }
@@ -72,7 +72,7 @@ pub(super) fn turned_off(epoch: u64, proof: &StonithProof) -> String {
         format!(": {}", proof.output)
     };
     format!(
-        "{}: {}, the holder of epoch {epoch}, was turned off by {} with {}{code}{said}",
+        "{}: {}, the primary of epoch {epoch}, was turned off by {} with {}{code}{said}",
         utc(proof.at_unix_ms),
         proof.node,
         proof.by,

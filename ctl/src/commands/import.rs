@@ -9,7 +9,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// Writes node files out of another program's configuration
+/// Convert another tool's configuration into node.toml files
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -23,21 +23,21 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum From {
-    /// Patroni's: one file for each node, and what `patronictl show-config` prints
+    /// Convert the Patroni configuration files of all nodes and the dynamic configuration
     #[command(after_help = "\
-Writes NODE.toml for each node, and settings.sh, which gives the running cluster what Patroni kept for all nodes. What does not carry over is
-listed, with the reason. docs/existing-server.md says how to change over.
+Writes NODE.toml for each node, and settings.sh, which applies Patroni's cluster-wide settings to the running cluster.
+Settings that are not imported are listed with the reason. See docs/existing-server.md for the migration steps.
 
 Examples:
   pgctl import patroni n1.yml n2.yml n3.yml --dynamic dynamic.yml --into new")]
     Patroni {
-        /// The nodes' patroni.yml
+        /// The patroni.yml file of every node
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// What `patronictl show-config` has printed; without it, bootstrap.dcs of the first file
+        /// File with the output of `patronictl show-config` (default: bootstrap.dcs of the first file)
         #[arg(long, value_name = "FILE")]
         dynamic: Option<PathBuf>,
-        /// The folder that the files are written to
+        /// Output directory
         #[arg(long, value_name = "DIR", default_value = ".")]
         into: PathBuf,
     },
@@ -54,15 +54,22 @@ pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let From::Patroni { files, dynamic, into } = &args.from;
     let read = |path: &PathBuf| {
         let text = std::fs::read_to_string(path);
-        text.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+        text.map_err(|error| Failure::usage(format!("could not read file \"{}\": {error}", path.display())))
             .and_then(|text| {
-                patroni::read(&text).map_err(|why| Failure::usage(format!("{}: {why}", path.display())))
+                patroni::read(&text).map_err(|why| {
+                    Failure::usage(format!("could not import file \"{}\": {why}", path.display()))
+                })
             })
     };
     let nodes = files.iter().map(read).collect::<Result<Vec<_>, _>>()?;
     let dynamic = dynamic.as_ref().map(read).transpose()?;
     let imported = patroni::import(nodes, dynamic).map_err(Failure::usage)?;
-    std::fs::create_dir_all(into).map_err(|error| Failure::usage(format!("{}: {error}", into.display())))?;
+    std::fs::create_dir_all(into).map_err(|error| {
+        Failure::usage(format!(
+            "could not create directory \"{}\": {error}",
+            into.display()
+        ))
+    })?;
     let mut written = Vec::new();
     for (name, text) in &imported.files {
         let path = into.join(name);
@@ -80,7 +87,7 @@ pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
         output::line(path.display().to_string())?;
     }
     if !report.left_out.is_empty() {
-        output::line("\nDoes not carry over:")?;
+        output::line("\nNot imported:")?;
     }
     for what in &report.left_out {
         output::line(format!("  {what}"))?;
@@ -92,6 +99,6 @@ pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
     let mut file = NewFile::create(path, 0o640)?;
     file.write(text.as_bytes())
-        .map_err(|error| Failure::local(format!("{}: {error}", path.display())))?;
+        .map_err(|error| Failure::local(format!("could not write file \"{}\": {error}", path.display())))?;
     file.finish()
 }

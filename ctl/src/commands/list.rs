@@ -9,15 +9,15 @@ use proto::control::{Cluster, Member};
 use std::io::IsTerminal;
 use std::time::Duration;
 
-/// Lists the members: role, state, timeline, WAL position, lag
+/// List members with their role, state, timeline, WAL position and lag
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl list
-  pgctl list --watch          # again every 2 seconds, until Ctrl-C
+  pgctl list --watch          # refresh every 2 seconds, until Ctrl-C
   pgctl list -o json | jq '.members[] | select(.holder).postgres'")]
 pub struct Args {
-    /// Repeat, every 2 seconds or as many as given
+    /// Refresh at this interval (default: 2 seconds)
     #[arg(long, short = 'w', value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
           value_parser = clap::value_parser!(u64).range(1..=3600))]
     watch: Option<u64>,
@@ -73,7 +73,7 @@ pub fn headline(cluster: &Cluster) -> String {
     let holder = if cluster.holder.is_empty() {
         "no primary yet".to_owned()
     } else {
-        format!("epoch {} of {}", cluster.epoch, cluster.holder)
+        format!("primary {} (epoch {})", cluster.holder, cluster.epoch)
     };
     let writable = if cluster.writable {
         "writable"
@@ -82,9 +82,12 @@ pub fn headline(cluster: &Cluster) -> String {
     };
     let sync = cluster.sync.clone().unwrap_or_default();
     let sync = match (sync.required, sync.members.is_empty()) {
-        _ if sync.mode == "async" => "commits wait for no standby (async)".to_owned(),
-        (0, _) => "NO STANDBY IN SYNC, no failover by itself".to_owned(),
-        (required, _) => format!("commits wait for any {required} of {}", sync.members.join(", ")),
+        _ if sync.mode == "async" => "asynchronous replication".to_owned(),
+        (0, _) => "NO SYNCHRONOUS STANDBY, no automatic failover".to_owned(),
+        (required, _) => format!(
+            "synchronous standbys: ANY {required} ({})",
+            sync.members.join(", ")
+        ),
     };
     let paused = cluster
         .pause
@@ -128,14 +131,14 @@ pub fn notes(member: &Member) -> Vec<String> {
     if member.state == "silent"
         && let Some(age) = member.report_age_ms
     {
-        notes.push(format!("last heard of {} ago", span(age)));
+        notes.push(format!("last report {} ago", span(age)));
     }
     if !member.trouble.is_empty() {
         notes.push(member.trouble.clone());
     }
     notes.extend(member.ailments.iter().cloned());
     if let Some(fence) = &member.fenced {
-        notes.push(format!("FENCED by hand ({})", fence.reason));
+        notes.push(format!("FENCED manually ({})", fence.reason));
     }
     for (name, layer) in [("guard", &member.guard), ("kernel lease", &member.kernel_lease)] {
         if let Some(layer) = layer.as_ref().filter(|layer| layer.state == "missing") {

@@ -10,35 +10,36 @@ use serde::Serialize;
 use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
-/// Vacuums or analyzes the tables that need it most, one after the other, beside the load
+/// Vacuum or analyze the tables that need it most, one at a time
 ///
-/// It leaves locked tables out, takes breaks as autovacuum does, waits while a standby falls behind, and ends by itself when the server stops being
-/// the primary. Whatever was done stays done: run it again to go on.
+/// The command skips locked tables, throttles its I/O like autovacuum, and waits while a standby lags. It exits if the
+/// server stops being the primary. Run it again to continue with the remaining tables.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   sudo -u postgres pgctl maintenance vacuum
-  sudo -u postgres pgctl maintenance analyze --for 30min       # after a major upgrade, say
+  sudo -u postgres pgctl maintenance analyze --for 30min       # for example, after a major upgrade
   pgctl maintenance vacuum 'host=10.0.0.1 user=postgres' --database shop")]
 pub struct Args {
+    /// Operation to run
     #[arg(value_enum)]
     what: What,
-    /// The primary, as psql takes it
+    /// Connection string of the primary, as in psql
     #[arg(default_value = "")]
     string: String,
-    /// Only these databases
+    /// Process only this database (repeatable)
     #[arg(long, value_name = "NAME")]
     database: Vec<String>,
-    /// Begin no other table after so long, such as 30min or 4h
+    /// Do not start another table after this duration, such as 30min or 4h
     #[arg(long = "for", value_name = "TIME", value_parser = lasting)]
     lasts: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum What {
-    /// Dead rows, and transaction numbers that grow old
+    /// Remove dead rows and freeze old transaction IDs
     Vacuum,
-    /// Statistics that the planner goes by
+    /// Update planner statistics
     Analyze,
 }
 
@@ -79,14 +80,16 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     if !ask(&client, IS_PRIMARY).await? {
         return Err(Failure::Refused {
             id: "not-the-primary".to_owned(),
-            message: "this server is a standby: it gets what is done on the primary".to_owned(),
-            next: "run it on the primary, which `pgctl list` shows".to_owned(),
+            message: "cannot run maintenance on a standby".to_owned(),
+            next: "Run the command on the primary (see \"pgctl list\"). Its changes are replicated to the standbys.".to_owned(),
         });
     }
     let mut databases = texts(&client, DATABASES).await?;
     databases.retain(|row| args.database.is_empty() || args.database.contains(&row[0]));
     if databases.is_empty() {
-        return Err(Failure::usage("there is no such database"));
+        return Err(Failure::usage(
+            "none of the specified databases exists and accepts connections",
+        ));
     }
     let (tables, verb) = match args.what {
         What::Vacuum => (TO_VACUUM, "VACUUM (ANALYZE, SKIP_LOCKED)"),
@@ -101,7 +104,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             .map_err(|error| gone(done, &error))?;
         for table in texts(&client, tables).await? {
             if args.lasts.is_some_and(|lasts| begun.elapsed() >= lasts) {
-                eprintln!("the time is over: run it again to go on");
+                eprintln!("time limit reached; run the command again to continue");
                 return Ok(());
             }
             let quoted = format!("{}.{}", name(&table[0]), name(&table[1]));
@@ -128,7 +131,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         }
     }
     if done == 0 && format == Format::Table {
-        output::line("no table needs it")?;
+        output::line("no table needs maintenance")?;
     }
     Ok(())
 }
@@ -152,7 +155,7 @@ async fn until_standbys_are_near(client: &Client, done: usize) -> Result<(), Fai
     let mut told = false;
     while !ask(client, MAY_GO_ON).await.map_err(|_| stopped(done))? {
         if !told {
-            eprintln!("a standby is behind: waiting for it");
+            eprintln!("waiting for a standby to catch up");
             told = true;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -183,7 +186,9 @@ fn gone(done: usize, error: &tokio_postgres::Error) -> Failure {
 fn stopped(done: usize) -> Failure {
     Failure::Refused {
         id: "server-went-away".to_owned(),
-        message: format!("the server went away, as in a switchover; {done} tables are done"),
-        next: "run it again with the new primary: see `pgctl list`".to_owned(),
+        message: format!(
+            "connection to the server was lost after {done} tables, possibly due to a switchover"
+        ),
+        next: "Run the command again on the current primary (see \"pgctl list\").".to_owned(),
     }
 }

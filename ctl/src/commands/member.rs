@@ -9,7 +9,7 @@ use crate::wall_time::{Ends, span};
 use clap::{Subcommand, ValueEnum};
 use proto::control::{AddMemberRequest, MaintenanceRequest, Member, RemoveMemberRequest, TagMemberRequest};
 
-/// Adds, removes and lists members, and leaves one out for maintenance
+/// Add, remove, list and tag members, or set maintenance mode
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -25,70 +25,74 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Lists the members with their addresses and numbers
+    /// List members with their IDs and addresses
     #[command(after_help = "Examples:\n  pgctl member list -o json")]
     List,
-    /// Takes a new node into the cluster; its agent may be started before or after
+    /// Add a node to the cluster, before or after starting its agent
     #[command(after_help = "\
 Examples:
   pgctl member add n4 --peer 10.0.0.4:7432
   pgctl member add w2 --peer 10.0.0.9:7432 --witness")]
     Add {
-        /// The name in its node.toml
+        /// Node name, as set in its node.toml
         name: String,
-        /// host:port of its agent's gRPC port
+        /// gRPC address of the node's agent
         #[arg(long, value_name = "HOST:PORT")]
         peer: String,
-        /// It has no PostgreSQL and only votes
+        /// Add a witness, which votes but does not run PostgreSQL
         #[arg(long)]
         witness: bool,
-        /// Never promote it by itself
+        /// Never promote the node automatically
         #[arg(long)]
         nofailover: bool,
-        /// A tag of your own; can be given several times
+        /// Tag to set (repeatable)
         #[arg(long = "tag", value_name = "NAME=VALUE")]
         tags: Vec<String>,
     },
-    /// Takes a node out of the cluster for good; its data stay where they are
+    /// Remove a node from the cluster permanently, keeping its data directory
     #[command(after_help = "Examples:\n  pgctl member remove n3 --yes")]
     Remove {
+        /// Node to remove
         name: String,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(long, short = 'y')]
         yes: bool,
     },
-    /// Leaves a node out of every automatic decision, or takes it in again
+    /// Turn maintenance mode on or off; it excludes a node from all automatic decisions
     #[command(
         after_help = "Examples:\n  pgctl member maintenance n3 on --for 2h\n  pgctl member maintenance n3 off"
     )]
     Maintenance {
+        /// Node name
         name: String,
+        /// New state of maintenance mode
         switch: Switch,
         #[command(flatten)]
         ends: Ends,
     },
-    /// Says what a node is for; what its own file says counts where nothing is said here
+    /// Set or remove a node's tags; they override the tags in its node.toml
     #[command(after_help = TAGS)]
     Tag {
+        /// Node name
         name: String,
         /// Tags to set
         #[arg(value_name = "NAME=VALUE", required_unless_present = "unset")]
         tags: Vec<String>,
-        /// Take a tag back; can be given several times
+        /// Tag to remove (repeatable)
         #[arg(long, value_name = "NAME")]
         unset: Vec<String>,
     },
 }
 
 const TAGS: &str = "\
-Tags that the agents go by; any other is for health checks (/replica?tag_NAME=VALUE):
-  nofailover=true          never promoted by itself
-  failover_priority=N      of the nodes that have every commit the highest is promoted; 1 unless said, 0: never
-  nosync=true              commits do not wait for it
-  noloadbalance=true       load balancers send no readers to it
-  replicatefrom=NODE       streams from that standby, and from the primary while that one does not stream
-  delay=4h                 replays so much later; not promoted by itself, and gets no readers
-  site=NAME                where it stands: see sync_site in `pgctl config show --doc`
+The agents interpret these tags. Other tags can be used in health checks (/replica?tag_NAME=VALUE):
+  nofailover=true          never promote the node automatically
+  failover_priority=N      among nodes with every commit, promote the highest (default: 1; 0: never)
+  nosync=true              never use the node as a synchronous standby
+  noloadbalance=true       exclude the node from read load balancing
+  replicatefrom=NODE       stream from that standby, or from the primary while that standby is not streaming
+  delay=4h                 delay replay; excludes the node from automatic promotion and load balancing
+  site=NAME                location of the node; see sync_site in `pgctl config show --doc`
 
 Examples:
   pgctl member tag n3 nosync=true noloadbalance=true
@@ -121,7 +125,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             add(frame, request).await
         }
         Verb::Remove { name, yes } => {
-            confirm(&format!("Take {name} out of the cluster for good?"), *yes)?;
+            confirm(&format!("Remove {name} from the cluster permanently?"), *yes)?;
             let request = RemoveMemberRequest {
                 request: Session::request_id(),
                 name: name.clone(),
@@ -129,9 +133,9 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             let ask = async |mut client: Client| client.remove_member(request.clone()).await;
             let change = frame.session.call(Intent::Write, ask).await?;
             let done = format!(
-                "{name} is no member any more: stop its agent; to add it again, empty its state directory"
+                "node \"{name}\" removed; stop its agent, and empty its state directory before adding it again"
             );
-            report(frame, &change, &done, "it was no member")
+            report(frame, &change, &done, "the node is not a member")
         }
         Verb::Tag { name, tags, unset } => {
             let request = TagMemberRequest {
@@ -145,8 +149,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             report(
                 frame,
                 &change,
-                &format!("the tags of {name} are changed"),
-                "it was so already",
+                &format!("tags of node \"{name}\" updated"),
+                "tags are unchanged",
             )
         }
         Verb::Maintenance { name, switch, ends } => {
@@ -160,11 +164,16 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             let ask = async |mut client: Client| client.maintenance(request.clone()).await;
             let change = frame.session.call(Intent::Write, ask).await?;
             let state = if on {
-                "left out of every automatic decision"
+                "in maintenance mode and excluded from automatic decisions"
             } else {
-                "taken into account again"
+                "no longer in maintenance mode"
             };
-            report(frame, &change, &format!("{name} is {state}"), "it was so already")
+            report(
+                frame,
+                &change,
+                &format!("{name} is {state}"),
+                "maintenance mode is unchanged",
+            )
         }
     }
 }
@@ -175,7 +184,7 @@ async fn add(frame: &Frame, request: AddMemberRequest) -> Result<(), Failure> {
     match frame.format {
         Format::Json => output::json(&added),
         Format::Table => output::line(format!(
-            "{} is node {}: start its agent; it votes as soon as it has caught up",
+            "node \"{}\" added with ID {}; start its agent, which becomes a voter once it has caught up",
             request.name, added.id
         )),
     }
@@ -218,6 +227,8 @@ async fn list(frame: &Frame) -> Result<(), Failure> {
 fn pair(text: &str) -> Result<(String, String), Failure> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err(Failure::usage(format!("{text:?} is no tag: give NAME=VALUE"))),
+        _ => Err(Failure::usage(format!(
+            "invalid tag {text:?}: expected NAME=VALUE"
+        ))),
     }
 }

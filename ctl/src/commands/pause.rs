@@ -7,14 +7,14 @@ use crate::session::{Intent, Session};
 use crate::wall_time::{Ends, utc};
 use proto::control::{Change, PauseRequest};
 
-/// Turns automation off: no failover by itself until `pgctl resume`
+/// Disable automatic failover until `pgctl resume`
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl pause --reason 'moving the racks' --for 2h
   pgctl resume")]
 pub struct Args {
-    /// Why; shown by list and status until the pause ends
+    /// Reason, shown by list and status until the pause ends
     #[arg(long, default_value = "no reason was given")]
     reason: String,
     #[command(flatten)]
@@ -36,8 +36,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     report(
         frame,
         &change,
-        &format!("paused: nothing fails over by itself until {until}"),
-        "it was paused already",
+        &format!("paused: automatic failover is disabled until {until}"),
+        "the cluster is already paused",
     )
 }
 

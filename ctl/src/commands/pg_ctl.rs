@@ -35,14 +35,14 @@ pub fn pointer(arguments: &[String]) -> Option<String> {
         return None;
     }
     let instead = match verb.map(String::as_str) {
-        Some("promote") => "to make another node the primary: pgctl switchover --to NODE",
-        Some("reload") => "to have servers read their files again: pgctl reload",
-        Some("initdb" | "init") => "the first start of the agents creates the database",
-        _ => "to leave one node out while you work on it: pgctl member maintenance NODE on",
+        Some("promote") => "change the primary with \"pgctl switchover --to NODE\".",
+        Some("reload") => "reload the configuration with \"pgctl reload\".",
+        Some("initdb" | "init") => "the agents run initdb when they first start.",
+        _ => "run \"pgctl member maintenance NODE on\" before working on a node.",
     };
     Some(format!(
-        "this is pgctl, which operates a cluster; the server's own command is pg_ctl, with an underscore: pg_ctl {}\n  \
-         Beware: an agent starts a server again that was stopped behind its back.\n  In a cluster, {instead}",
+        "pgctl manages a cluster; to control a single server, use PostgreSQL's pg_ctl: pg_ctl {}\n  \
+         The agent restarts a server that is stopped outside pgctl.\n  In a cluster, {instead}",
         words.join(" ")
     ))
 }

@@ -10,20 +10,20 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
-/// Says whether a server takes connections; needs neither an agent nor a password
+/// Check whether a server accepts connections; requires no agent or password
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pgctl ping                                 # where libpq's defaults lead
-  pgctl ping 'host=10.0.0.1,10.0.0.2'        # whether one of them does
+  pgctl ping                                 # use libpq's defaults
+  pgctl ping 'host=10.0.0.1,10.0.0.2'        # succeed if either host accepts connections
 
-Exit codes, as of pg_isready:
-  0  the server takes connections
-  1  it refuses them, as while it starts
-  2  no answer
-  3  nobody was asked: the connection string is wrong")]
+Exit codes, as in pg_isready:
+  0  the server accepts connections
+  1  the server rejects connections, for example during startup
+  2  no response
+  3  no attempt was made: invalid connection string")]
 pub struct Args {
-    /// Keywords and values, or a URI, as libpq takes them
+    /// Connection string in libpq keyword/value or URI format
     #[arg(default_value = "")]
     string: String,
 }

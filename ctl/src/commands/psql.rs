@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Opens psql on the primary, or on the server that --role asks for
+/// Open psql on the primary, or on the server selected by --role
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -15,7 +15,7 @@ Examples:
 pub struct Args {
     #[command(flatten)]
     wanted: Wanted,
-    /// Handed to psql
+    /// Arguments passed to psql
     #[arg(last = true, value_name = "PSQL-ARGUMENT")]
     arguments: Vec<String>,
 }
@@ -26,7 +26,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     // It comes back only if there is none.
     Err(Failure::Refused {
         id: "no-psql".to_owned(),
-        message: format!("psql cannot be started: {error}"),
-        next: "install PostgreSQL's client, or give the string of `pgctl dsn` to another one".to_owned(),
+        message: format!("could not run psql: {error}"),
+        next: "Install the PostgreSQL client, or use the output of \"pgctl dsn\" with another client."
+            .to_owned(),
     })
 }

@@ -7,7 +7,7 @@ use crate::sql_text::{literal, name};
 use clap::Subcommand;
 use serde::Serialize;
 
-/// Publishes tables for logical replication, and shows who reads them
+/// Manage logical replication publications
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -17,16 +17,16 @@ pub struct Args {
 #[derive(Debug, Subcommand)]
 enum Verb {
     Create(Create),
-    /// Shows the publications, and how far their readers are
+    /// Show publications and the lag of their consumers
     #[command(after_help = "Examples:\n  pgctl publication show 'host=10.0.0.1 dbname=shop'")]
     Show {
-        /// The server and database, as psql takes it
+        /// Connection string of the publisher database, as in psql
         #[arg(default_value = "")]
         string: String,
     },
 }
 
-/// Publishes tables, after a look whether changes of them can be told apart
+/// Create a publication, after checking that its tables have a replica identity
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -34,20 +34,21 @@ Examples:
   pgctl publication create all 'host=10.0.0.1 dbname=shop' --all-tables")]
 #[command(group = clap::ArgGroup::new("what").required(true).args(["tables", "schemas", "all_tables"]))]
 struct Create {
+    /// Publication name
     name: String,
-    /// The server and database, as psql takes it
+    /// Connection string of the publisher database, as in psql
     #[arg(default_value = "")]
     string: String,
-    /// A table, with its schema where that is not public
+    /// Table to publish, schema-qualified unless it is in public (repeatable)
     #[arg(long = "table", value_name = "TABLE")]
     tables: Vec<String>,
-    /// All tables of a schema, those to come included (PostgreSQL 15 or newer)
+    /// Publish all current and future tables of this schema (PostgreSQL 15 or newer)
     #[arg(long = "schema", value_name = "SCHEMA")]
     schemas: Vec<String>,
-    /// All tables of the database, those to come included
+    /// Publish all current and future tables of the database
     #[arg(long)]
     all_tables: bool,
-    /// Only new rows: no UPDATE and DELETE
+    /// Publish only INSERT operations
     #[arg(long)]
     inserts_only: bool,
 }
@@ -105,9 +106,10 @@ impl Create {
         if level.concat().first().and_then(|level| level.as_deref()) != Some("logical") {
             return Err(Failure::Refused {
                 id: "wal-level".to_owned(),
-                message: "the server's WAL says too little for logical replication: wal_level is not logical"
-                    .to_owned(),
-                next: "pgctl config set postgres.wal_level=logical; then pgctl restart --pending".to_owned(),
+                message: "cannot create publication: wal_level is not logical".to_owned(),
+                next:
+                    "Run \"pgctl config set postgres.wal_level=logical\", then \"pgctl restart --pending\"."
+                        .to_owned(),
             });
         }
         if !self.inserts_only {
@@ -117,11 +119,11 @@ impl Create {
                 return Err(Failure::Refused {
                     id: "no-identity".to_owned(),
                     message: format!(
-                        "UPDATE and DELETE would fail from now on, because these tables have no primary key: {}",
+                        "cannot publish tables without a replica identity, because UPDATE and DELETE on them would fail: {}",
                         without.join(", ")
                     ),
                     next: format!(
-                        "give them one, or ALTER TABLE {} REPLICA IDENTITY FULL; or add --inserts-only",
+                        "Add a primary key, run ALTER TABLE {} REPLICA IDENTITY FULL, or use --inserts-only.",
                         without[0]
                     ),
                 });
@@ -129,7 +131,7 @@ impl Create {
         }
         let sql = self.sql();
         rows(&client, &sql).await?;
-        output::line(format!("{} publishes", self.name))
+        output::line(format!("publication \"{}\" created", self.name))
     }
 
     /// What narrows the question down to the tables that are meant.
@@ -197,11 +199,11 @@ async fn show(format: Format, string: &str) -> Result<(), Failure> {
     )?;
     let readers = shown.readers.into_iter().map(|reader| {
         let state = match (reader.wal_status.as_deref(), reader.reads_now) {
-            (Some("lost"), _) => "cannot go on: its WAL is gone",
-            (_, true) => "reads",
-            (_, false) => "is away, and holds WAL back",
+            (Some("lost"), _) => "lost: required WAL was removed",
+            (_, true) => "active",
+            (_, false) => "inactive, retaining WAL",
         };
-        let behind = reader.behind_bytes.map_or_else(|| "not known".to_owned(), bytes);
+        let behind = reader.behind_bytes.map_or_else(|| "unknown".to_owned(), bytes);
         vec![reader.slot, state.to_owned(), behind]
     });
     output::line("")?;

@@ -13,23 +13,23 @@ const LOOK: Duration = Duration::from_millis(500);
 /// How long the node may take to begin.
 const BEGUN_WITHIN: Duration = Duration::from_secs(120);
 
-/// Copies a standby's data anew; the old ones are set aside, not deleted
+/// Reinitialize a standby; its old data directory is moved aside, not deleted
 ///
-/// Agents mend standbys by themselves, and copy only where nothing else helps. This is for when you know better, as after a disk that
-/// returned wrong data.
+/// Agents repair standbys automatically and reinitialize them only as a last resort. Use this command when you know
+/// that the data is damaged, for example after a disk fault.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl reinit n3
   pgctl reinit n3 --yes --no-wait")]
 pub struct Args {
-    /// The node
+    /// Standby to reinitialize
     #[arg(value_name = "NODE")]
     node: String,
-    /// Do not wait until it streams again
+    /// Do not wait for the standby to resume streaming
     #[arg(long)]
     no_wait: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -42,7 +42,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         .map(|member| member.peer.clone())
         .unwrap_or_default();
     confirm(
-        &format!("Copy the data of {name} anew, and set the old ones aside?"),
+        &format!("Reinitialize {name} and move its old data directory aside?"),
         args.yes,
     )?;
     let next_event = events(frame, 0).await?.back().map_or(0, |event| event.number + 1);
@@ -54,7 +54,9 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     let asked = async |mut client: Client| client.copy_anew(request.clone()).await;
     own.call(Intent::Write, asked).await?;
     if args.no_wait {
-        return output::line(format!("{name} is copied anew: pgctl list shows how far it is"));
+        return output::line(format!(
+            "reinitializing node \"{name}\"; \"pgctl list\" shows the progress"
+        ));
     }
     let began = Instant::now();
     let mut meter = Meter::of(name);
@@ -70,8 +72,11 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             if !set_aside && began.elapsed() > BEGUN_WITHIN {
                 return Err(Failure::Refused {
                     id: "not-begun".to_owned(),
-                    message: format!("{name} has not begun after {} s", BEGUN_WITHIN.as_secs()),
-                    next: format!("pgctl explain --node {name}"),
+                    message: format!(
+                        "reinitialization of node \"{name}\" did not start within {} s",
+                        BEGUN_WITHIN.as_secs()
+                    ),
+                    next: format!("Run \"pgctl explain --node {name}\"."),
                 });
             }
             continue;
@@ -84,7 +89,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         if state == "streaming" {
             drop(meter);
             return output::line(format!(
-                "{name}: copied anew, and streams after {:.1} s",
+                "{name}: reinitialized and streaming after {:.1} s",
                 began.elapsed().as_secs_f32()
             ));
         }

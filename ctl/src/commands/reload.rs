@@ -9,17 +9,17 @@ use std::time::Duration;
 
 const READ: Duration = Duration::from_secs(15);
 
-/// Has servers read their configuration files again, with what others than pgctl have changed in them
+/// Reload the PostgreSQL configuration, including changes made outside pgctl
 ///
-/// For certificates that were renewed, included files, and lines of your own. What `pgctl config` sets takes effect without it; the node's
-/// file is read when its agent starts.
+/// Use this command after renewing certificates or editing configuration files, including files that they include.
+/// Changes made with `pgctl config` take effect without it. node.toml is read only when the agent starts.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl reload
   pgctl reload n2")]
 pub struct Args {
-    /// Which nodes; all with a server where none is named
+    /// Nodes to reload (default: all data nodes)
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
 }

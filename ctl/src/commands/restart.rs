@@ -13,37 +13,38 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
 /// After so long without news somebody may want to know why.
 const QUIET: Duration = Duration::from_secs(15);
 
-/// Restarts servers one after the other, so that clients always have a primary
+/// Perform a rolling restart of PostgreSQL
 ///
-/// Standbys come first. The next one follows when the last streams again and commits go on without it. The primary comes last: another
-/// node takes over, and it comes back as a standby. The cluster does it, also when this command is ended.
+/// Standbys restart first, one at a time. Each waits until the previous one is streaming and commits can proceed
+/// without it. The primary restarts last, after a switchover, and returns as a standby. The restart continues if this
+/// command exits.
 ///
-/// Where a setting was lowered that standbys must not have lower than their primary (max_connections and its kin), the primary comes first
-/// and stays the primary; nobody can write for a second or two.
+/// Some parameters, such as max_connections, must not be lower on a standby than on the primary. If one was lowered,
+/// the primary restarts first, without a switchover. Writes are then unavailable for a second or two.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pgctl restart --pending    # where a setting waits for a restart, as `pgctl list` shows it
+  pgctl restart --pending    # nodes for which `pgctl list` shows a pending restart
   pgctl restart n2 n3
   pgctl restart --pending --at '2027-01-10 02:00+01'
   pgctl restart --cancel")]
 pub struct Args {
-    /// Which nodes; all with a server where none is named
+    /// Nodes to restart (default: all data nodes)
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
-    /// Only where a setting, or a newer minor version of PostgreSQL, waits for a restart
+    /// Restart only nodes that need it to apply a setting or a PostgreSQL minor update
     #[arg(long)]
     pending: bool,
-    /// Restart the primary where it is, first: nobody can write for a second or two, and no other node takes over
+    /// Restart the primary first, without a switchover; writes are unavailable for a second or two
     #[arg(long)]
     in_place: bool,
-    /// Not now, but then: a date, a time and a zone. Given up ten minutes later if it could not begin
+    /// Schedule the restart (date, time and time zone); it is canceled if it cannot start within ten minutes
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
-    /// Take back what is planned, or what is left of it
+    /// Cancel a scheduled restart, or the remainder of a running one
     #[arg(long, conflicts_with_all = ["nodes", "pending", "in_place", "at"])]
     cancel: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -59,7 +60,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         restart(frame, args, plan, due).await?;
     } else if unknown.is_empty() {
         reject_overridden_settings(&cluster)?;
-        output::line("no server waits for a restart")?;
+        output::line("no restart is pending")?;
     }
     if unknown.is_empty() {
         return Ok(());
@@ -127,7 +128,7 @@ async fn restart(frame: &Frame, args: &Args, plan: Plan, due: Option<i64>) -> Re
     order(frame, &request).await?;
     match due {
         Some(due) => output::line(format!(
-            "planned for {}; `pgctl restart --cancel` takes it back",
+            "restart scheduled for {}; cancel it with \"pgctl restart --cancel\"",
             utc(due.unsigned_abs())
         )),
         None => follow(&frame.session, &request.request, plan.names).await,
@@ -147,9 +148,9 @@ async fn cancel(frame: &Frame) -> Result<(), Failure> {
     };
     let was = order(frame, &request).await?;
     output::line(if was {
-        "taken back; a server that is being restarted comes back by itself"
+        "restart canceled; a server that is already restarting will finish doing so"
     } else {
-        "no restart was planned or under way"
+        "no restart is scheduled or in progress"
     })
 }
 
@@ -189,10 +190,10 @@ impl Plan {
         let when = due.map(|due| format!(" at {}", utc(due.unsigned_abs())));
         let price = match (&self.primary, self.in_place) {
             (Some(primary), true) if self.lowered.is_empty() => {
-                format!(" {primary} stays the primary, and nobody can write while it restarts.")
+                format!(" {primary} stays the primary, and writes are unavailable while it restarts.")
             }
             (Some(primary), true) => format!(
-                " {} is lowered on the primary first: {primary} stays the primary, and nobody can write while it restarts.",
+                " {} is lowered on the primary first: {primary} stays the primary, and writes are unavailable while it restarts.",
                 self.lowered.join(", ")
             ),
             (Some(primary), false) => format!(" Another node takes over from {primary}."),
@@ -224,7 +225,7 @@ async fn follow(session: &Session, request: &str, mut left: Vec<String>) -> Resu
         let succeeded = ended.as_ref().is_none_or(|ended| ended.succeeded);
         let back = left.extract_if(.., |name| succeeded && !waiting.contains(name));
         for name in back {
-            output::line(format!("{name}: restarted, and back"))?;
+            output::line(format!("{name}: restarted"))?;
             news = Instant::now();
         }
         match ended {
@@ -236,7 +237,7 @@ async fn follow(session: &Session, request: &str, mut left: Vec<String>) -> Resu
                 return Err(Failure::Refused {
                     id: "not-restarted".to_owned(),
                     message: ended.message,
-                    next: "pgctl explain; pgctl config diff shows settings that a server does not start with"
+                    next: "Run \"pgctl explain\". Check \"pgctl config diff\" for settings that prevent the server from starting."
                         .to_owned(),
                 });
             }
@@ -245,7 +246,7 @@ async fn follow(session: &Session, request: &str, mut left: Vec<String>) -> Resu
         if news.elapsed() > QUIET {
             news = Instant::now();
             eprintln!(
-                "waiting for {}: pgctl explain says why; the restart goes on without this command",
+                "waiting for {} (see \"pgctl explain\"); the restart continues if this command exits",
                 left.join(", ")
             );
         }
@@ -257,8 +258,8 @@ pub fn restarts(order: &RestartOrder) -> String {
     let left = order.left.join(", ");
     match (order.turn.as_str(), order.due_unix_ms) {
         ("", due) if due > 0 => format!("{left}, {}", utc(due)),
-        ("", _) => format!("{left}: the next one waits until commits go on without it"),
-        (turn, _) => format!("{left}; {turn} at the moment"),
+        ("", _) => format!("{left}: waiting until commits can proceed without the next node"),
+        (turn, _) => format!("{left}; now restarting {turn}"),
     }
 }
 

@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::session::{Intent, Session};
 use proto::control::ResumeRequest;
 
-/// Turns automation on again after `pgctl pause`
+/// Enable automatic failover again after `pgctl pause`
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -19,5 +19,5 @@ pub async fn run(frame: &Frame, _: &Args) -> Result<(), Failure> {
     };
     let ask = async |mut client: crate::session::Client| client.resume(request.clone()).await;
     let change = frame.session.call(Intent::Write, ask).await?;
-    report(frame, &change, "resumed", "it was not paused")
+    report(frame, &change, "resumed", "the cluster is not paused")
 }

@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use tokio_postgres::Client;
 use wanted::{Rule, Wanted};
 
-/// Gives applications and people the roles that they need, so that none is a superuser
+/// Manage least-privilege database roles for applications and users
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   sudo -u postgres pgctl role apply roles.toml
   sudo -u postgres pgctl role apply roles.toml --dry-run
 
-A file:
+Example roles.toml:
   [databases.shop]
   schemas = [\"public\", \"sales\"]
 
@@ -34,20 +34,22 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Shows what a server lacks of a file's roles and privileges, asks, and makes it so
+    /// Show the statements needed to apply a role file, and execute them after confirmation
     ///
-    /// Each database gets the roles NAME_read, NAME_write and NAME_migrate, with privileges on all that is there and on all that NAME_migrate makes
-    /// later. Nobody else may create anything in the schema public. What the file does not name stays as it is.
+    /// Each database gets the roles NAME_read, NAME_write and NAME_migrate, with privileges on existing objects and on
+    /// those that NAME_migrate creates later. CREATE on schema public is revoked from PUBLIC. Roles and databases that
+    /// the file does not name are not changed.
     #[command(after_help = "Examples:\n  sudo -u postgres pgctl role apply roles.toml")]
     Apply {
+        /// TOML file that defines the databases and logins
         file: PathBuf,
-        /// The primary, as psql takes it
+        /// Connection string of the primary, as in psql
         #[arg(default_value = "")]
         string: String,
-        /// Only show it
+        /// Show the statements without applying them
         #[arg(long)]
         dry_run: bool,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(long)]
         yes: bool,
     },
@@ -76,19 +78,20 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     }
     let done = !dry_run && !statements.is_empty();
     if done {
-        confirm(&format!("Carry these {} statements out?", statements.len()), *yes)?;
+        confirm(&format!("Execute these {} statements?", statements.len()), *yes)?;
         go_through(&server, &wanted, true).await?;
     }
     match format {
         Format::Json => output::json(&Report { statements, done }),
-        Format::Table if statements.is_empty() => output::line("all is so already"),
+        Format::Table if statements.is_empty() => output::line("roles and privileges are up to date"),
         Format::Table if done => output::line("done"),
         Format::Table => Ok(()),
     }
 }
 
 fn read(file: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(file).map_err(|error| Failure::local(format!("{}: {error}", file.display())))
+    std::fs::read_to_string(file)
+        .map_err(|error| Failure::local(format!("could not read file \"{}\": {error}", file.display())))
 }
 
 /// What has to be done, database by database, each in one transaction. It is done in any case, since one rule builds on another; without
@@ -99,7 +102,7 @@ async fn go_through(server: &Server, wanted: &Wanted, keep: bool) -> Result<Vec<
         let password = password.lines().next().unwrap_or_default();
         match password.is_empty() {
             true => Err(Failure::usage(format!(
-                "{}: its first line is empty",
+                "first line of password file \"{}\" is empty",
                 file.display()
             ))),
             false => Ok(postgres_protocol::password::scram_sha_256(password.as_bytes())),
@@ -143,7 +146,7 @@ fn failed(statement: &str, error: &tokio_postgres::Error) -> Failure {
     Failure::Refused {
         id: "role-refused".to_owned(),
         message: format!("{shown}: {}", cause(error)),
-        next: "nothing was changed in this database; the primary and a superuser are needed: sudo -u postgres pgctl role apply ..."
+        next: "This database was not changed. The command requires a superuser on the primary: sudo -u postgres pgctl role apply ..."
             .to_owned(),
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use std::path::PathBuf;
 use trust::Secret;
 
-/// Makes the secret by which the agents of a cluster know each other
+/// Manage the cluster secret that authenticates agents
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -22,15 +22,15 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Prints a new secret, as its file has it
+    /// Generate and print a new cluster secret
     #[command(after_help = "Examples:\n  (umask 027 && pgctl secret new > /etc/pgctl/cluster.key)")]
     New,
-    /// Prints the cluster's secret on a node that was invited (pgctl access invite), once
+    /// Fetch and print the cluster secret on a new node, using a single-use invitation
     #[command(
         after_help = "Examples:\n  (umask 027 && pgctl -e 10.0.0.1 secret fetch n4.invitation > /etc/pgctl/cluster.key)"
     )]
     Fetch {
-        /// The file that `pgctl access invite` has printed
+        /// Invitation file from `pgctl access invite`
         invitation: PathBuf,
     },
 }

@@ -24,10 +24,10 @@ const TRANSIENT: [&str; 4] = [
 /// After so long without an end somebody may want to know why.
 const QUIET: Duration = Duration::from_secs(15);
 
-/// Has the whole cluster follow another one, at another site, or take over from it
+/// Manage or promote a standby cluster at another site
 ///
-/// A cluster that follows is read-only: one of its nodes receives WAL from there, the others from that node. It is made with
-/// `cluster.follows` in its nodes' files, or out of a cluster that took writes, with `follow`.
+/// A standby cluster is read-only. One of its nodes streams WAL from the source cluster, and the others stream from
+/// that node. Create one with `cluster.follows` in node.toml, or convert a writable cluster with `pgctl site follow`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples, to move a database from the first site to the second and later back:
@@ -42,29 +42,29 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Says which cluster this one follows, and how far it is
+    /// Show the source cluster and the replication status
     Status,
-    /// Shuts the primary down, and has every server follow the other cluster
+    /// Shut down the primary and make this cluster a standby of another cluster
     ///
-    /// That one may still be following this one: it has everything then, and takes over with `site promote`. Nothing is rewound or copied.
-    /// Of a cluster that follows already, this changes whom.
+    /// The other cluster may still be a standby of this one. It then has all WAL and can be promoted with `pgctl site
+    /// promote`. No data is rewound or copied. On a standby cluster, this command changes the source cluster.
     Follow(Follow),
-    /// Takes writes from now on; the node that has received most becomes the primary
+    /// Promote this standby cluster; the node with the most WAL becomes the primary
     Promote(Promote),
 }
 
 #[derive(Debug, clap::Args)]
 struct Follow {
-    /// Where the other cluster's servers are, as a connection string with a role that may replicate; `-`: it comes from standard input
+    /// Connection string of the source cluster, with a replication role; `-` reads it from standard input
     #[arg(value_name = "CONNINFO")]
     conninfo: String,
-    /// A physical replication slot that you have made there
+    /// Existing physical replication slot on the source cluster
     #[arg(long, value_name = "NAME", default_value = "")]
     slot: String,
     /// Stop writes here without verifying that the other cluster has every commit
     #[arg(long)]
     force: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -74,7 +74,7 @@ struct Promote {
     /// Promote even if the other cluster may accept writes or has commits that are missing here
     #[arg(long, visible_alias = "force")]
     even_if_it_serves: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -88,7 +88,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             }
             output::line(match &cluster.site {
                 Some(site) => format!("{} {}", cluster.name, said(site)),
-                None => format!("{} follows no other cluster", cluster.name),
+                None => format!("{} is not a standby cluster", cluster.name),
             })
         }
         Command::Follow(args) => follow(frame, args).await,
@@ -102,16 +102,16 @@ pub fn said(site: &Site) -> String {
         .replay_age_ms
         .map(|age| format!(", newest commit {} old", span(age)));
     let lead = match (site.lead.as_str(), site.streams) {
-        ("", _) => "no node receives from there yet".to_owned(),
-        (lead, true) => format!("{lead} receives from there{}", age.unwrap_or_default()),
+        ("", _) => "no node is streaming from the source yet".to_owned(),
+        (lead, true) => format!("{lead} is streaming from the source{}", age.unwrap_or_default()),
         (lead, false) => format!(
-            "{lead} receives NOTHING from there now{}",
+            "{lead} is NOT STREAMING from the source{}",
             age.unwrap_or_default()
         ),
     };
     match site.phase.as_str() {
-        "stopping" => format!("shuts down its primary, to follow {}", site.follows),
-        "taking-over" => format!("takes over from {}", site.follows),
+        "stopping" => format!("is shutting down its primary to follow {}", site.follows),
+        "taking-over" => format!("is taking over from {}", site.follows),
         _ => format!("follows {}: {lead}", site.follows),
     }
 }
@@ -123,7 +123,7 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
         let mut input = std::io::stdin().lock();
         input
             .read_to_string(&mut conninfo)
-            .map_err(|error| Failure::local(format!("standard input: {error}")))?;
+            .map_err(|error| Failure::local(format!("could not read standard input: {error}")))?;
     }
     let conninfo = conninfo.trim().to_owned();
     if conninfo.is_empty() {
@@ -132,10 +132,13 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
     let before = frame.session.cluster().await?;
     let question = match &before.site {
         None => format!(
-            "Nobody can write to {} afterwards, until `pgctl site promote` here or there. Go on?",
+            "Writes to {} will be unavailable until you run \"pgctl site promote\" on either cluster. Continue?",
             before.name
         ),
-        Some(site) => format!("{} follows {} now. Change that?", before.name, site.follows),
+        Some(site) => format!(
+            "{} currently follows {}. Change its source cluster?",
+            before.name, site.follows
+        ),
     };
     confirm(&question, args.yes)?;
     let request = DirectSiteRequest {
@@ -172,10 +175,10 @@ async fn promote(frame: &Frame, args: &Promote) -> Result<(), Failure> {
             |age| format!("Its newest commit is {} old.", span(age)),
         );
         let question = format!(
-            "{} has received up to {}. {age} What the other cluster has written after that is not here. Take over?",
+            "{} has received WAL up to {}. {age} Any later commits on the source cluster are missing here. Promote?",
             before.name,
             match site.lsn.as_str() {
-                "" => "nobody knows where",
+                "" => "an unknown position",
                 lsn => lsn,
             }
         );
@@ -191,7 +194,7 @@ async fn promote(frame: &Frame, args: &Promote) -> Result<(), Failure> {
     })
     .await?;
     told(frame, &after, || {
-        format!("{} takes writes: its primary is {}", after.name, after.holder)
+        format!("{} accepts writes: its primary is {}", after.name, after.holder)
     })
 }
 
@@ -235,9 +238,7 @@ async fn direct(
         }
         if begun.elapsed() > QUIET && !quiet {
             quiet = true;
-            eprintln!(
-                "it is ordered, and takes its time: `pgctl explain` says what it waits for; Ctrl-C takes nothing back"
-            );
+            eprintln!("the request is still in progress (see \"pgctl explain\"); Ctrl-C does not cancel it");
         }
         tokio::time::sleep(LOOK).await;
     }

@@ -8,7 +8,7 @@ use crate::output::{self, Format, bytes, text_or_dash};
 use crate::wall_time::{span, utc};
 use proto::control::{Cluster, Disk, FeatureLevel, FenceLayer, Member};
 
-/// Says how the cluster is, and what is out of the ordinary
+/// Show cluster health and current problems
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -16,7 +16,7 @@ Examples:
   pgctl status --endpoint 10.0.0.2     # as that one agent sees it
   pgctl status --check || page-someone # exit code 1 unless the cluster is writable")]
 pub struct Args {
-    /// End with exit code 1 unless the cluster takes writes
+    /// Exit with code 1 unless the cluster accepts writes
     #[arg(long)]
     check: bool,
 }
@@ -29,8 +29,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         output::line(lines(&cluster).join("\n"))?;
     }
     if args.check && !cluster.writable {
-        let message = format!("{} takes no writes", cluster.name);
-        let next = "pgctl explain".to_owned();
+        let message = format!("cluster \"{}\" does not accept writes", cluster.name);
+        let next = "Run \"pgctl explain\".".to_owned();
         return Err(Failure::Refused {
             id: "not-writable".to_owned(),
             message,
@@ -75,7 +75,7 @@ fn held_back(level: &FeatureLevel) -> Option<String> {
         .map(|member| format!("{} ({})", member.node, member.why))
         .collect();
     let waits = match by.is_empty() {
-        true => "about to rise".to_owned(),
+        true => "about to be raised".to_owned(),
         false => format!("held back by {}", by.join(", ")),
     };
     (level.level < level.newest).then(|| format!("{} of {}, {waits}", level.level, level.newest))
@@ -109,7 +109,7 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         .count();
     fact(
         "members",
-        format!("{heard} of {} are heard of", cluster.members.len()),
+        format!("{heard} of {} reporting", cluster.members.len()),
     );
     if let Some(level) = cluster.feature_level.as_ref().and_then(held_back) {
         fact("feature level", level);
@@ -154,12 +154,12 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
     }
     if let Some(planned) = &cluster.planned_switchover {
         let to = if planned.to.is_empty() {
-            "the best node then"
+            "the best candidate"
         } else {
             &planned.to
         };
         fact(
-            "planned",
+            "scheduled",
             format!("switchover to {to}, {}", utc(planned.due_unix_ms)),
         );
     }
@@ -168,7 +168,7 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
     }
     if let Some(order) = &cluster.failover_order {
         fact(
-            "failover order",
+            "manual failover",
             format!("to {}, since {}", order.to, utc(order.since_unix_ms)),
         );
     }
@@ -186,7 +186,7 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         fact(
             "open ports",
             format!(
-                "{whose}: whoever reaches an agent there can do everything; docs/security.md closes them"
+                "{whose}: authentication is disabled, so any client has full control; see docs/security.md"
             ),
         );
     }

@@ -8,7 +8,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use tokio_postgres::Client;
 
-/// Follows another database by logical replication, and shows how far that is
+/// Manage logical replication subscriptions
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -18,44 +18,47 @@ pub struct Args {
 #[derive(Debug, Subcommand)]
 enum Verb {
     Create(Create),
-    /// Shows how far each subscription is, and what it has stumbled over
+    /// Show the state, lag, errors and conflicts of each subscription
     #[command(after_help = "Examples:\n  pgctl subscription show 'host=10.0.1.1 dbname=reports'")]
     Show {
-        /// The subscriber's server and database, as psql takes it
+        /// Connection string of the subscriber database, as in psql
         #[arg(default_value = "")]
         string: String,
     },
-    /// Sets the subscriber's sequences to the publisher's values, which replication does not carry
+    /// Copy sequence values from the publisher; logical replication does not replicate them
     #[command(
         after_help = "Examples:\n  pgctl subscription sequences shop 'host=10.0.1.1 dbname=reports' --ahead 1000"
     )]
     Sequences {
+        /// Subscription name
         name: String,
-        /// The subscriber's server and database, as psql takes it
+        /// Connection string of the subscriber database, as in psql
         #[arg(default_value = "")]
         string: String,
-        /// So much further, for what is written until clients change sides
+        /// Advance each sequence by this many extra values, to allow for writes until the cutover
         #[arg(long, default_value = "0", value_name = "COUNT")]
         ahead: u32,
     },
 }
 
-/// Subscribes, after a look whether each published table is there
+/// Create a subscription, after checking that each published table exists on the subscriber
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl subscription create shop 'host=10.0.1.1 dbname=reports' --publication reports --from \"$(pgctl dsn --dbname shop --user replicator)\"")]
 struct Create {
+    /// Subscription name
     name: String,
-    /// The subscriber's server and database, as psql takes it
+    /// Connection string of the subscriber database, as in psql
     #[arg(default_value = "")]
     string: String,
-    /// Where the publication is: with all nodes of its cluster, the subscription outlives a failover there
+    /// Connection string of the publisher; list all its nodes so that the subscription survives a failover
     #[arg(long, value_name = "CONNECTION")]
     from: String,
+    /// Publication to subscribe to (repeatable)
     #[arg(long = "publication", value_name = "NAME", required = true)]
     publications: Vec<String>,
-    /// Do not copy the rows that are there already
+    /// Do not copy existing rows
     #[arg(long)]
     no_copy: bool,
 }
@@ -109,8 +112,12 @@ impl Create {
         if there.len() < self.publications.len() {
             return Err(Failure::Refused {
                 id: "no-publication".to_owned(),
-                message: format!("not all of {} are there", self.publications.join(", ")),
-                next: "pgctl publication show on the publisher; pgctl publication create".to_owned(),
+                message: format!(
+                    "at least one of these publications does not exist: {}",
+                    self.publications.join(", ")
+                ),
+                next: "Run \"pgctl publication show\" or \"pgctl publication create\" on the publisher."
+                    .to_owned(),
             });
         }
         let published = format!(
@@ -132,11 +139,11 @@ impl Create {
             return Err(Failure::Refused {
                 id: "tables-missing".to_owned(),
                 message: format!(
-                    "replication carries rows, not tables, and these are missing here: {}",
+                    "published tables are missing on the subscriber: {}",
                     missing.join(", ")
                 ),
                 next: format!(
-                    "pg_dump --schema-only -t {} on the publisher, into this database",
+                    "Logical replication does not create tables. Run \"pg_dump --schema-only -t {}\" on the publisher and load the output here.",
                     missing[0]
                 ),
             });
@@ -150,7 +157,10 @@ impl Create {
             !self.no_copy
         );
         rows(&client, &sql).await?;
-        output::line(format!("{} follows: pgctl subscription show", self.name))
+        output::line(format!(
+            "subscription \"{}\" created; \"pgctl subscription show\" shows its progress",
+            self.name
+        ))
     }
 }
 
@@ -187,19 +197,18 @@ async fn show(format: Format, string: &str) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&all);
     }
-    let unknown =
-        |count: Option<u64>| count.map_or_else(|| "not known".to_owned(), |count| count.to_string());
+    let unknown = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
     let lines = all.into_iter().map(|one| {
         let state = match (one.enabled, one.runs) {
             (false, _) => "disabled",
-            (true, true) => "runs",
-            (true, false) => "does not run: the server's log says why",
+            (true, true) => "running",
+            (true, false) => "not running: see the server log",
         };
         vec![
             one.name,
             state.to_owned(),
             format!("{} of {}", one.ready, one.tables),
-            one.behind_bytes.map_or_else(|| "not known".to_owned(), bytes),
+            one.behind_bytes.map_or_else(|| "unknown".to_owned(), bytes),
             unknown(one.errors),
             unknown(one.conflicts),
         ]
@@ -248,8 +257,8 @@ async fn sequences(subscription: &str, string: &str, ahead: u32) -> Result<(), F
         .flatten();
     let conninfo = conninfo.ok_or_else(|| Failure::Refused {
         id: "no-subscription".to_owned(),
-        message: format!("there is no subscription {subscription}"),
-        next: "pgctl subscription show".to_owned(),
+        message: format!("subscription \"{subscription}\" does not exist"),
+        next: "List the subscriptions with \"pgctl subscription show\".".to_owned(),
     })?;
     let publisher = Server::of(&conninfo)?.connect(None).await?;
     let mut set = 0;

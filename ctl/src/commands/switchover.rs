@@ -7,31 +7,31 @@ use crate::session::{Client, Intent, Session};
 use crate::wall_time::{span, to_come, utc};
 use proto::control::{PlanSwitchoverRequest, Progress, SwitchoverRequest};
 
-/// Makes another node the primary, with nothing lost
+/// Move the primary role to a standby without data loss
 ///
-/// The new primary must be a streaming standby. Until the old one is shut down, the switchover goes back to it by itself if
-/// anything stands in the way.
+/// The target must be a streaming standby. If the switchover is blocked before the old primary has shut down, it is
+/// aborted automatically and the old primary keeps its role.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pgctl switchover                # to the synchronous standby that is furthest; asks first
-  pgctl switchover --to n2 --yes  # without a question
+  pgctl switchover                # to the most advanced synchronous standby, after confirmation
+  pgctl switchover --to n2 --yes  # without confirmation
   pgctl switchover --at '2027-01-10 02:00+01'
   pgctl switchover --cancel")]
 pub struct Args {
-    /// The new primary; without it, the synchronous standby that is furthest
+    /// Node to promote (default: the most advanced synchronous standby)
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
-    /// Not now, but then: a date, a time and a zone. Given up ten minutes later if no node is fit for it
+    /// Schedule the switchover (date, time and time zone); it is canceled if no node is eligible within ten minutes
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
-    /// Take back what was planned with --at
+    /// Cancel the switchover scheduled with --at
     #[arg(long, conflicts_with_all = ["at", "to"])]
     cancel: bool,
-    /// Also to a node without copies of the primary's logical slots: their readers lose their place
+    /// Allow a target without copies of the primary's logical replication slots; their consumers lose the slot position
     #[arg(long, conflicts_with_all = ["at", "cancel"])]
     lose_slots: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -45,7 +45,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     let target = args
         .to
         .as_deref()
-        .unwrap_or("the synchronous standby that is furthest");
+        .unwrap_or("the most advanced synchronous standby");
     let from = if cluster.holder.is_empty() {
         "no primary"
     } else {
@@ -81,10 +81,10 @@ async fn plan(frame: &Frame, args: &Args, due: Option<i64>) -> Result<(), Failur
         return output::json(&change);
     }
     output::line(match (due_unix_ms, change.changed) {
-        (0, true) => "the planned switchover is taken back".to_owned(),
-        (0, false) => "no switchover was planned".to_owned(),
+        (0, true) => "scheduled switchover canceled".to_owned(),
+        (0, false) => "no switchover is scheduled".to_owned(),
         (due, _) => format!(
-            "planned for {}; `pgctl switchover --cancel` takes it back",
+            "switchover scheduled for {}; cancel it with \"pgctl switchover --cancel\"",
             utc(due)
         ),
     })
@@ -114,7 +114,7 @@ pub fn finish(frame: &Frame, end: &Progress) -> Result<(), Failure> {
     if outcome.succeeded {
         return Ok(());
     }
-    let next = "pgctl explain, pgctl status".to_owned();
+    let next = "Check \"pgctl explain\" and \"pgctl status\".".to_owned();
     Err(Failure::Refused {
         id: "failed".to_owned(),
         message: end.message.clone(),

@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 /// The node whose agent does it.
 #[derive(Debug, clap::Args)]
 pub struct Through {
-    /// The node whose agent and server do it, instead of the best standby
+    /// Node to run the operation on (default: the standby with the least lag, or the primary if there is none)
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 }
@@ -52,7 +52,10 @@ impl Chosen {
 
     /// Its stream has ended without an end.
     pub fn fell_silent(&self) -> Failure {
-        Failure::local(format!("the agent of {} stopped telling", self.member.name))
+        Failure::local(format!(
+            "agent on node \"{}\" closed the stream without a result",
+            self.member.name
+        ))
     }
 }
 
@@ -62,7 +65,11 @@ impl Chosen {
 /// There is none.
 pub fn named<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Member, Failure> {
     let found = cluster.members.iter().find(|member| member.name == name);
-    found.ok_or_else(|| Failure::usage(format!("there is no node {name}: see `pgctl list`")))
+    found.ok_or_else(|| {
+        Failure::usage(format!(
+            "node \"{name}\" is not a member of the cluster; see \"pgctl list\""
+        ))
+    })
 }
 
 /// The standby that is least behind; the primary if there is none.
@@ -76,7 +83,7 @@ fn best(cluster: &Cluster) -> Result<&Member, Failure> {
     standby.or(primary).ok_or_else(|| {
         Failure::refused(
             "no-server",
-            "there is neither a standby that streams nor a primary: see `pgctl list`",
+            "no streaming standby or primary is available; see \"pgctl list\"",
         )
     })
 }

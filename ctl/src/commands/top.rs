@@ -12,21 +12,21 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-/// Shows the members, how fast WAL comes in, the lease, what is under way, and the last events, again and again
+/// Show a live view of members, WAL rate, the lease, running operations and recent events
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl top
   pgctl top --every 5 --events 20
-  pgctl top --once            # two looks, a second apart, and an end")]
+  pgctl top --once            # sample for one second, print and exit")]
 pub struct Args {
-    /// Seconds between two looks
+    /// Refresh interval
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = clap::value_parser!(u64).range(1..=3600))]
     every: u64,
-    /// How many events
+    /// Number of recent events to show
     #[arg(long, value_name = "COUNT", default_value = "8")]
     events: usize,
-    /// End after the first page
+    /// Print one page and exit
     #[arg(long)]
     once: bool,
 }
@@ -155,7 +155,7 @@ fn under_way(cluster: &Cluster) -> Vec<String> {
         ));
     }
     if let Some(planned) = &cluster.planned_switchover {
-        lines.push(format!("switchover planned for {}", utc(planned.due_unix_ms)));
+        lines.push(format!("switchover scheduled for {}", utc(planned.due_unix_ms)));
     }
     if let Some(order) = &cluster.restart {
         lines.push(format!("restart of {}", restarts(order)));

@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 use proto::control::{Cluster, Member};
 
-/// Shows who streams from whom, as a tree
+/// Show the replication topology as a tree
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:

@@ -6,10 +6,11 @@ use crate::failure::Failure;
 use crate::session::{Client, Intent, Session};
 use proto::control::UnfenceNodeRequest;
 
-/// Lets a node that was fenced by hand run its server and hold the lease again
+/// Return a manually fenced node to service
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  pgctl unfence n2")]
 pub struct Args {
+    /// Node to unfence
     #[arg(value_name = "NODE")]
     node: String,
 }
@@ -21,6 +22,6 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     };
     let ask = async |mut client: Client| client.unfence_node(request.clone()).await;
     let change = frame.session.call(Intent::Write, ask).await?;
-    let done = format!("{} may run again; it starts as a standby", args.node);
-    report(frame, &change, &done, "it was not fenced")
+    let done = format!("{} is unfenced and will start as a standby", args.node);
+    report(frame, &change, &done, "the node is not fenced")
 }

@@ -6,14 +6,14 @@ use crate::output::{self, Format, text_or_dash};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Prints the version of pgctl, and of each agent
+/// Show the versions of pgctl and the agents
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl version
-  pgctl version --client      # without asking anybody")]
+  pgctl version --client      # without contacting an agent")]
 pub struct Args {
-    /// Only this program's
+    /// Show only the version of pgctl
     #[arg(long)]
     client: bool,
 }
@@ -30,7 +30,7 @@ pub async fn run(
     args: &Args,
 ) -> Result<(), Failure> {
     let mut versions = Versions {
-        pgctl: env!("CARGO_PKG_VERSION"),
+        pgctl: proto::VERSION,
         agents: BTreeMap::new(),
     };
     let mut missed = None;

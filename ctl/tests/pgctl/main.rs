@@ -23,7 +23,7 @@ fn list_is_a_table_for_people_and_json_for_programs() {
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(
         lines[0],
-        "demo: epoch 5 of n1, writable, commits wait for any 1 of n2"
+        "demo: primary n1 (epoch 5), writable, synchronous standbys: ANY 1 (n2)"
     );
     assert!(lines[1].starts_with("NODE"), "{text}");
     assert!(
@@ -51,12 +51,12 @@ fn every_reading_command_works_in_both_forms() {
     let running = scripted(script);
     for (words, expected) in [
         (vec!["topology"], "└─ n2"),
-        (vec!["status"], "2 of 2 are heard of"),
+        (vec!["status"], "2 of 2 reporting"),
         (vec!["status"], "guard on, kernel lease on, watchdog off"),
         (vec!["status"], "no kernel lease (give the agent CAP_NET_ADMIN)"),
         (vec!["status", "--check"], "demo"),
         (vec!["explain"], "start n2 or n3"),
-        (vec!["explain", "--shut"], "SHUT"),
+        (vec!["explain", "--shut"], "BLOCKED"),
         (vec!["history"], "350 ms"),
         (
             vec!["history", "--last", "1", "--proof"],
@@ -188,7 +188,7 @@ fn a_failover_says_what_is_at_risk_and_wants_that_accepted() {
     let refused = pgctl(&[running.address], &["failover", "--to", "n2", "--yes"]);
     assert_eq!(code(&refused), 1);
     assert!(
-        err(&refused).contains("4096 bytes") && err(&refused).contains("2.5 s"),
+        err(&refused).contains("4.0 kB") && err(&refused).contains("2.5 s"),
         "{}",
         err(&refused)
     );
@@ -217,17 +217,17 @@ fn writing_commands_say_what_they_did() {
         (vec!["config", "set", "sync_standbys=2"], "version 8"),
         (
             vec!["member", "add", "n4", "--peer", "n4:7432", "--tag", "zone=a"],
-            "n4 is node 4",
+            "ID 4",
         ),
-        (vec!["member", "maintenance", "n2", "on"], "left out"),
-        (vec!["member", "remove", "n2", "--yes"], "no member any more"),
+        (vec!["member", "maintenance", "n2", "on"], "n2 is in maintenance"),
+        (vec!["member", "remove", "n2", "--yes"], "\"n2\" removed"),
         (vec!["fence", "n2", "--yes"], "n2 is fenced"),
         (
             vec!["fence", "n1", "--yes", "--yes-fence-primary"],
             "n1 is fenced",
         ),
         (vec!["fence", "confirm", "n1", "--yes"], "n1 is off"),
-        (vec!["unfence", "n2"], "n2 may run again"),
+        (vec!["unfence", "n2"], "n2 is unfenced"),
     ] {
         let output = pgctl(&[running.address], &words);
         assert_eq!(code(&output), 0, "{words:?}: {}", err(&output));
@@ -342,7 +342,7 @@ fn what_needs_no_agent_asks_none() {
     let check = pgctl(&[nobody()], &["config", "check", "--profile", "lan-fast"]);
     assert_eq!(code(&check), 0, "{}", err(&check));
     assert!(
-        out(&check).contains("L_w / (1 + rho) >= L_h / (1 - rho) + F"),
+        out(&check).starts_with("passed") && !out(&check).contains("FAILED"),
         "{}",
         out(&check)
     );
@@ -357,7 +357,7 @@ fn what_needs_no_agent_asks_none() {
         ],
     );
     assert_eq!(code(&broken), 1);
-    assert!(out(&broken).contains("BROKEN"), "{}", out(&broken));
+    assert!(out(&broken).contains("FAILED"), "{}", out(&broken));
     assert!(out(&pgctl(&[nobody()], &["completions", "bash"])).contains("_pgctl"));
     assert_eq!(code(&pgctl(&[nobody()], &["version", "--client"])), 0);
 }
@@ -464,7 +464,7 @@ fn a_fence_device_is_tried_from_every_agent() {
     let table = pgctl(&[running.address], &["fence", "test", "n2"]);
     assert_eq!(code(&table), 1, "n3 does not reach it");
     assert!(out(&table).contains("no route to 10.0.9.2"), "{}", out(&table));
-    assert!(err(&table).contains("n3 could not ask"), "{}", err(&table));
+    assert!(err(&table).contains("n3 could not query"), "{}", err(&table));
     let document = json(&pgctl(&[running.address], &["fence", "test", "n2", "-o", "json"]));
     assert_eq!(document["results"][0]["power"], "on");
     let unasked = pgctl(&[running.address], &["fence", "test", "n2", "--off"]);

@@ -11,19 +11,19 @@ use std::time::Duration;
 
 const ANSWERS: Duration = Duration::from_secs(5);
 
-/// Who has asked the agents for what, and what came of it
+/// Show the audit log: requests to the agents, their users and their outcomes
 ///
-/// Each agent writes down what it was asked for, but for mere looks; all of them are asked.
+/// Each agent records the requests it receives, except read-only ones. This command merges the logs of all agents.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl audit log
   pgctl audit log --since 7d --last 1000 -o json      # one JSON document per line")]
 pub struct Args {
-    /// Only what is not older, such as 30min, 12h or 7d
+    /// Show only records newer than this, such as 30min, 12h or 7d
     #[arg(long, value_name = "TIME", value_parser = lasting)]
     since: Option<Duration>,
-    /// The newest so many
+    /// Number of most recent records to show
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     last: u32,
 }
@@ -54,7 +54,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 visit,
             })),
             Err(failure) => eprintln!(
-                "{}: what it was asked for is not known: {}",
+                "could not read the audit log of node \"{}\": {}",
                 member.name,
                 failure.message()
             ),

@@ -22,7 +22,7 @@ pub fn offline(format: Format, profile: &str, assignments: &[Assignment]) -> Res
     else {
         let known: Vec<&str> = TimingProfile::ALL.into_iter().map(TimingProfile::name).collect();
         return Err(Failure::usage(format!(
-            "there is no profile {profile}: the profiles are {}",
+            "unknown timing profile \"{profile}\"; valid profiles: {}",
             known.join(", ")
         )));
     };
@@ -58,7 +58,7 @@ fn finish(format: Format, check: &SettingsCheck) -> Result<(), Failure> {
         output::json(check)?;
     } else {
         for check in check.timing.iter().chain(&check.watchdog) {
-            let mark = if check.holds { "holds " } else { "BROKEN" };
+            let mark = if check.holds { "passed" } else { "FAILED" };
             output::line(format!("{mark} {}\n       {}", check.rule, check.arithmetic))?;
         }
         if let Some(survives) = &check.survives {

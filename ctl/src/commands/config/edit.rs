@@ -29,7 +29,7 @@ pub async fn run(frame: &Frame, yes: bool) -> Result<(), Failure> {
         let value = if *unset { "not set" } else { value };
         eprintln!("{key}: {} -> {value}", old.unwrap_or("-"));
     }
-    confirm("Change these?", yes)?;
+    confirm("Apply these changes?", yes)?;
     let changed = change(frame, before.version, assignments).await?;
     report(frame, &changed)
 }
@@ -37,7 +37,7 @@ pub async fn run(frame: &Frame, yes: bool) -> Result<(), Failure> {
 /// The settings as lines of `key = value`, each under what it is for.
 fn page(settings: &Settings) -> String {
     let mut page = format!(
-        "# The cluster's settings, version {}. Lines that you leave as they are change nothing.\n",
+        "# Cluster settings, version {}. Only changed lines are applied.\n",
         settings.version
     );
     for setting in &settings.settings {
@@ -58,8 +58,8 @@ fn page(settings: &Settings) -> String {
         }
     }
     page.push_str(
-        "\n# PostgreSQL's own settings, on every node: postgres.work_mem = 64MB. A line that is removed is set no longer.\n\
-         # Access rules: postgres.hba = host all reader 10.0.0.0/8 scram-sha-256, once for each.\n",
+        "\n# PostgreSQL parameters for all nodes: postgres.work_mem = 64MB. Remove a line to unset its parameter.\n\
+         # pg_hba.conf entries, one per line: postgres.hba = host all reader 10.0.0.0/8 scram-sha-256\n",
     );
     page
 }
@@ -74,7 +74,7 @@ fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> 
         }
         let Some((key, value)) = line.split_once('=') else {
             return Err(Failure::usage(format!(
-                "line {} is no \"key = value\": {line}",
+                "syntax error in line {}, expected \"key = value\": {line}",
                 index + 1
             )));
         };
@@ -126,16 +126,19 @@ fn edit(path: &Path) -> Result<(), Failure> {
     match Command::new(program).args(words).arg(path).status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::local(format!(
-            "{editor} ended with {status}: nothing was changed"
+            "editor \"{editor}\" failed ({status}); no settings were changed"
         ))),
         Err(error) => Err(Failure::local(format!(
-            "{editor} cannot be run ({error}): set EDITOR to one that can"
+            "could not run editor \"{editor}\": {error}; check VISUAL and EDITOR"
         ))),
     }
 }
 
 fn failed(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::local(format!("{}: {error}", path.display()))
+    Failure::local(format!(
+        "could not access temporary file \"{}\": {error}",
+        path.display()
+    ))
 }
 
 /// A file for one editing, gone afterwards.

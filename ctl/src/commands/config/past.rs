@@ -22,7 +22,7 @@ fn version(past: &PastSettings, wanted: u64) -> Result<&SettingsVersion, Failure
     versions.find(|version| version.version == wanted).ok_or_else(|| {
         let kept: Vec<String> = past.versions.iter().map(|it| it.version.to_string()).collect();
         Failure::usage(format!(
-            "version {wanted} is not kept; these are: {}",
+            "configuration version {wanted} not found; available versions: {}",
             kept.join(", ")
         ))
     })
@@ -65,7 +65,7 @@ pub async fn diff(frame: &Frame, from: Option<u64>, to: Option<u64>) -> Result<(
     let differences = SettingChange::between(&before.settings, &after.settings);
     match frame.format {
         Format::Json => output::json(&differences),
-        Format::Table if differences.is_empty() => output::line("nothing differs"),
+        Format::Table if differences.is_empty() => output::line("no differences"),
         Format::Table => {
             let lines: Vec<String> = differences.iter().map(ToString::to_string).collect();
             output::line(lines.join("\n"))
@@ -86,12 +86,12 @@ pub async fn rollback(frame: &Frame, to: u64, yes: bool) -> Result<(), Failure> 
         .collect();
     let differences = SettingChange::between(&current, &wanted.settings);
     if differences.is_empty() {
-        return output::line(format!("the settings are as in version {to}"));
+        return output::line(format!("the settings already match version {to}"));
     }
     for difference in &differences {
         eprintln!("{}", output::plain(&difference.to_string()));
     }
-    confirm("Change these back?", yes)?;
+    confirm("Roll back these settings?", yes)?;
     let assignments = differences.into_iter().map(|difference| Assignment {
         unset: difference.after.is_none(),
         value: difference.after.unwrap_or_default(),

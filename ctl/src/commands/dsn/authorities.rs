@@ -19,9 +19,8 @@ pub(super) async fn write(frame: &Frame, cluster: &Cluster, file: &Path) -> Resu
     if !others.is_empty() {
         return Err(Failure::Refused {
             id: "other-certificates".to_owned(),
-            message: format!("no certificate of the cluster's own: {}", others.join(", ")),
-            next: "where ssl_cert_file is set, name the file of its authority with sslrootcert yourself; else give the cluster a \
-                   secret (docs/security.md)"
+            message: format!("these nodes do not use a server certificate from the cluster's CA: {}", others.join(", ")),
+            next: "If ssl_cert_file is set, specify its CA certificate with sslrootcert. Otherwise, configure a cluster secret (docs/security.md)."
                 .to_owned(),
         });
     }
@@ -31,12 +30,17 @@ pub(super) async fn write(frame: &Frame, cluster: &Cluster, file: &Path) -> Resu
             .await
     };
     let authorities = frame.session.call(Intent::Read, asked).await?.certificates;
-    let failed = |error: std::io::Error| Failure::local(format!("{}: {error}", file.display()));
+    let failed = |error: std::io::Error| {
+        Failure::local(format!(
+            "could not update CA certificate file \"{}\": {error}",
+            file.display()
+        ))
+    };
     match fs::read_to_string(file) {
         Ok(there) if there == authorities => return Ok(()),
         Ok(there) if !there.contains(MARK) => {
             return Err(Failure::local(format!(
-                "{} is there already, and holds no certificates: choose another name",
+                "file \"{}\" already exists and contains no certificates; choose another name",
                 file.display()
             )));
         }

@@ -47,10 +47,10 @@ pub(super) fn explain(format: Format, string: &str) -> Result<(), Failure> {
         value: (!option.keyword.secret).then_some(option.value),
         origin: match option.origin {
             Origin::String => "the connection string".to_owned(),
-            Origin::Service(file) => format!("its service in {}", file.display()),
+            Origin::Service(file) => format!("the service file {}", file.display()),
             Origin::Variable(name) => format!("the environment variable {name}"),
             Origin::BuiltIn => "the default".to_owned(),
-            Origin::User => "the user of the operating system".to_owned(),
+            Origin::User => "the operating system user".to_owned(),
         },
     });
     let options: Vec<Explanation> = options.collect();
@@ -58,7 +58,7 @@ pub(super) fn explain(format: Format, string: &str) -> Result<(), Failure> {
         Format::Json => output::json(&Explained { options }),
         Format::Table => {
             let rows = options.iter().map(|option| {
-                let value = option.value.as_deref().unwrap_or("(a secret)");
+                let value = option.value.as_deref().unwrap_or("(hidden)");
                 vec![option.keyword.to_owned(), value.to_owned(), option.origin.clone()]
             });
             output::table(&["keyword", "value", "from"], rows)

@@ -15,103 +15,85 @@ type Table = Map<String, Value>;
 
 /// Why something of Patroni's has no counterpart, by the beginning of its name.
 const REASONS: [(&str, &str); 28] = [
-    (
-        "etcd",
-        "no other service is needed: the agents agree among themselves",
-    ),
-    (
-        "etcd3",
-        "no other service is needed: the agents agree among themselves",
-    ),
-    (
-        "consul",
-        "no other service is needed: the agents agree among themselves",
-    ),
-    (
-        "zookeeper",
-        "no other service is needed: the agents agree among themselves",
-    ),
-    (
-        "exhibitor",
-        "no other service is needed: the agents agree among themselves",
-    ),
-    (
-        "kubernetes",
-        "no other service is needed: the agents agree among themselves",
-    ),
-    (
-        "raft",
-        "no other service is needed: the agents agree among themselves",
-    ),
-    (
-        "namespace",
-        "no other service is needed: the agents agree among themselves",
-    ),
+    ("etcd", "pgctl has built-in Raft and needs no external DCS"),
+    ("etcd3", "pgctl has built-in Raft and needs no external DCS"),
+    ("consul", "pgctl has built-in Raft and needs no external DCS"),
+    ("zookeeper", "pgctl has built-in Raft and needs no external DCS"),
+    ("exhibitor", "pgctl has built-in Raft and needs no external DCS"),
+    ("kubernetes", "pgctl has built-in Raft and needs no external DCS"),
+    ("raft", "pgctl has built-in Raft and needs no external DCS"),
+    ("namespace", "pgctl has built-in Raft and needs no external DCS"),
     (
         "restapi",
-        "the port only answers, and cannot change anything; pgctl has TLS (docs/security.md)",
+        "the HTTP API is read-only; pgctl commands use TLS (docs/security.md)",
     ),
     (
         "ctl",
-        "pgctl proves itself with the cluster's secret (docs/security.md)",
+        "pgctl authenticates with the cluster secret (docs/security.md)",
     ),
-    ("bootstrap.dcs.ttl", "bootstrap.timing has the terms of the lease"),
+    ("bootstrap.dcs.ttl", "set the lease timing with bootstrap.timing"),
     (
         "bootstrap.dcs.loop_wait",
-        "bootstrap.timing has the terms of the lease",
+        "set the lease timing with bootstrap.timing",
     ),
     (
         "bootstrap.dcs.retry_timeout",
-        "bootstrap.timing has the terms of the lease",
+        "set the lease timing with bootstrap.timing",
     ),
-    ("bootstrap.dcs.postgresql.use_", "the agents do so by themselves"),
+    (
+        "bootstrap.dcs.postgresql.use_",
+        "the agents handle this automatically",
+    ),
     (
         "bootstrap.dcs.slots",
-        "make your own slots on the primary: the agents touch none that they have not made",
+        "create these slots on the primary; the agents do not modify slots that they did not create",
     ),
     (
         "bootstrap.dcs.ignore_slots",
-        "the agents touch no slot that they have not made",
+        "the agents do not modify slots that they did not create",
     ),
     (
         "bootstrap.dcs.standby_cluster",
-        "there are no standby clusters yet",
+        "configure a standby cluster with cluster.follows (see \"pgctl site --help\")",
     ),
     (
         "bootstrap.dcs.primary_start_timeout",
-        "whoever can take over does so at once",
+        "failover starts as soon as a standby can be promoted",
     ),
     (
         "bootstrap.dcs.master_start_timeout",
-        "whoever can take over does so at once",
+        "failover starts as soon as a standby can be promoted",
     ),
-    ("bootstrap.dcs.failsafe_mode", "no other service can fail"),
-    ("bootstrap.dcs", "it has no counterpart"),
-    ("bootstrap", "the database exists"),
+    (
+        "bootstrap.dcs.failsafe_mode",
+        "there is no external DCS that could fail",
+    ),
+    ("bootstrap.dcs", "no automatic conversion"),
+    ("bootstrap", "the database cluster is already initialized"),
     (
         "postgresql.authentication",
-        "the agents make roles of their own, and use the Unix socket",
+        "the agents create their own roles and use the Unix-domain socket",
     ),
-    ("postgresql.pgpass", "the agents keep their own"),
+    ("postgresql.pgpass", "the agents manage their own password file"),
     (
         "postgresql.callbacks",
-        "hooks.run in the node's file tells programs; its events have other names (docs/config.md)",
+        "use hooks.run in node.toml; the event names differ (docs/config.md)",
     ),
     (
         "postgresql.create_replica_methods",
-        "copies come out of a repository or from a standby first (docs/backup.md)",
+        "standbys are preferably cloned from a repository or another standby (docs/backup.md)",
     ),
-    ("postgresql.use_", "the agents do so by themselves"),
-    ("tags.clonefrom", "the source of a copy is chosen by itself"),
+    ("postgresql.use_", "the agents handle this automatically"),
+    ("tags.clonefrom", "the clone source is chosen automatically"),
 ];
 
 /// One document.
 pub fn read(text: &str) -> Result<Value, String> {
-    let documents = YamlLoader::load_from_str(text).map_err(|error| format!("no YAML: {error}"))?;
-    let document = documents.first().ok_or("it is empty")?;
+    let documents = YamlLoader::load_from_str(text).map_err(|error| format!("invalid YAML: {error}"))?;
+    let document = documents.first().ok_or("file is empty")?;
     match value(document) {
         table @ Value::Object(_) => Ok(table),
-        _ => Err("it is no configuration of Patroni's".to_owned()),
+        _ => Err("not a Patroni configuration".to_owned()),
     }
 }
 
@@ -201,7 +183,7 @@ fn left(document: &Value, path: &str, found: &mut Vec<String>) {
             }
         }
         (_, Some((_, reason))) => found.push(format!("{path}: {reason}")),
-        (_, None) => found.push(format!("{path}: it has no counterpart")),
+        (_, None) => found.push(format!("{path}: no automatic conversion")),
     }
 }
 
@@ -228,7 +210,8 @@ struct Node {
 }
 
 fn node(mut document: Value) -> Result<Node, String> {
-    let given = take_text(&mut document, "name").ok_or("a file has no `name`")?;
+    let given =
+        take_text(&mut document, "name").ok_or("key \"name\" is missing from one of the Patroni files")?;
     let plain = |c: char| {
         if c.is_ascii_alphanumeric() || matches!(c, '_' | '-') {
             c
@@ -239,7 +222,8 @@ fn node(mut document: Value) -> Result<Node, String> {
     let name: String = given.to_ascii_lowercase().chars().map(plain).take(40).collect();
     let address = |path: &str| document.pointer(path).and_then(text_of);
     let reached = address("/postgresql/connect_address").or(address("/restapi/connect_address"));
-    let reached = reached.ok_or_else(|| format!("{given}: there is no connect_address"))?;
+    let reached =
+        reached.ok_or_else(|| format!("key \"connect_address\" is missing for node \"{given}\""))?;
     Ok(Node {
         host: host_of(&reached).to_owned(),
         name,
@@ -250,8 +234,9 @@ fn node(mut document: Value) -> Result<Node, String> {
 pub fn import(documents: Vec<Value>, dynamic: Option<Value>) -> Result<Imported, String> {
     let mut nodes = documents.into_iter().map(node).collect::<Result<Vec<_>, _>>()?;
     let mut left_out = Vec::new();
-    let first = nodes.first_mut().ok_or("no file was given")?;
-    let scope = take_text(&mut first.document, "scope").ok_or("the first file has no `scope`")?;
+    let first = nodes.first_mut().ok_or("no file specified")?;
+    let scope =
+        take_text(&mut first.document, "scope").ok_or("key \"scope\" is missing from the first file")?;
     // Patroni looks at it once, when the cluster is created.
     let of_bootstrap = take(&mut first.document, "bootstrap.dcs");
     let mut shared = dynamic.or(of_bootstrap).unwrap_or_else(|| json!({}));
@@ -289,9 +274,7 @@ pub fn import(documents: Vec<Value>, dynamic: Option<Value>) -> Result<Imported,
         );
     }
     if nodes.len() == 2 {
-        left_out.push(
-            "two nodes have no majority without each other: add a witness to cluster.members".to_owned(),
-        );
+        left_out.push("two nodes have no majority if one fails: add a witness to cluster.members".to_owned());
     }
     Ok(Imported { files, left_out })
 }
@@ -334,7 +317,7 @@ fn settings(shared: &mut Value) -> Option<String> {
     }
     (!words.is_empty()).then(|| {
         format!(
-            "#!/bin/sh\n# What Patroni kept for all nodes. Run it once the agents have taken the cluster over.\nexec pgctl config set \\\n  {}\n",
+            "#!/bin/sh\n# Cluster-wide settings from Patroni. Run this script once the agents manage the cluster.\nexec pgctl config set \\\n  {}\n",
             words.join(" \\\n  ")
         )
     })
@@ -365,7 +348,7 @@ fn node_file(node: &mut Node, scope: &str, members: &str, bootstrap: &str) -> St
         text.push('\n');
     };
     line(format!(
-        "# Out of Patroni's configuration of {}. docs/config.md explains every key.",
+        "# Imported from the Patroni configuration of {}. docs/config.md explains every key.",
         node.name
     ));
     line(format!(
@@ -402,7 +385,7 @@ fn node_file(node: &mut Node, scope: &str, members: &str, bootstrap: &str) -> St
         "\n[peer]\nlisten = \"0.0.0.0:7432\"\nadvertise = {}",
         quoted(&format!("{}:7432", node.host))
     ));
-    line("\n[security]\n# Written once by `pgctl secret new`, the same file on every node.\nsecret_file = \"/etc/pgctl/cluster.key\"".to_owned());
+    line("\n[security]\n# Create this file once with `pgctl secret new` and copy it to every node.\nsecret_file = \"/etc/pgctl/cluster.key\"".to_owned());
     let http = take_text(document, "restapi.listen").unwrap_or_else(|| "0.0.0.0:8008".to_owned());
     line(format!("\n[http]\nlisten = {}", quoted(&listen(&http))));
     if let Some(address) = take_text(document, "restapi.connect_address") {
@@ -436,9 +419,10 @@ fn node_file(node: &mut Node, scope: &str, members: &str, bootstrap: &str) -> St
     ));
     line(match take_text(document, "postgresql.config_dir") {
         Some(folder) => format!(
-            "# Its configuration is in {folder}, which is taken over when the agent starts it: stop PostgreSQL after Patroni."
+            "# The agent adopts the configuration in {folder} when it starts the server: stop PostgreSQL after Patroni."
         ),
-        None => "# The server that Patroni has left running goes on.\nadopt_running = true".to_owned(),
+        None => "# Adopt the server that Patroni left running, without a restart.\nadopt_running = true"
+            .to_owned(),
     });
     let superuser = take_text(document, "postgresql.authentication.superuser.username");
     if let Some(superuser) = superuser.filter(|name| name != "postgres") {

@@ -78,7 +78,7 @@ impl Wanted {
                 .find(|one| !wanted.databases.contains_key(*one));
             if let Some(unknown) = unknown {
                 return Err(Failure::usage(format!(
-                    "logins.{login}: there is no [databases.{unknown}]"
+                    "logins.{login} refers to the missing section [databases.{unknown}]"
                 )));
             }
         }
