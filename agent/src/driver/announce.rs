@@ -1,4 +1,5 @@
 use super::node::Node;
+use super::retry_log::{Failures, warn_if};
 use agent_core::cluster::{Command, Member};
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use tokio::sync::watch;
 /// Tells the cluster the addresses of this node's configuration, where they differ from those it knows.
 pub async fn announce(node: Arc<Node>, member: Member, mut stop: watch::Receiver<bool>) {
     let mut states = node.consensus.watch();
+    let mut failures = Failures::default();
     loop {
         let state = states.borrow_and_update().clone();
         let id = node.id();
@@ -15,8 +17,10 @@ pub async fn announce(node: Arc<Node>, member: Member, mut stop: watch::Receiver
                 node: id,
                 member: member.clone(),
             };
+            let started = node.clock.now();
             if let Err(error) = node.consensus.propose(command, Duration::from_secs(5)).await {
-                tracing::warn!(%error, "the cluster could not be told of this node's addresses yet");
+                let persistent = failures.record(started, node.clock.now());
+                warn_if!(persistent, %error, "could not announce this node's addresses; retrying");
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 states.mark_changed();
             }

@@ -4,6 +4,7 @@ use super::node::{Errand, Node};
 use super::perform::{errand, perform, server_of};
 use agent_core::decide::node::NodeAction;
 use agent_core::time::MonoTime;
+use agent_core::units::Span;
 use agent_core::view::Server;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ impl AtWork {
         let what = actions.iter().map(name).find(|name| !name.is_empty());
         let carried_out = carry_out(node.clone(), rule.to_owned(), actions);
         self.0 = Some(Work {
-            what: what.unwrap_or("a decision"),
+            what: what.unwrap_or("an action"),
             since: node.clock.now(),
             running: tokio::spawn(carried_out),
         });
@@ -42,7 +43,12 @@ impl AtWork {
         let seconds = node.clock.now().since(work.since).as_secs();
         Some(match seconds {
             0 => work.what.to_owned(),
-            _ => format!("{}, begun {seconds} s ago{},", work.what, replayed(node)),
+            _ => format!(
+                "{}, started {} ago{},",
+                work.what,
+                Span(Duration::from_secs(seconds)),
+                replayed(node)
+            ),
         })
     }
 
@@ -78,7 +84,7 @@ async fn carry_out(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) -> D
     };
     for action in actions {
         if let Err(error) = perform(&node, server, action).await {
-            tracing::error!(rule, %error, "an action failed");
+            tracing::error!(rule, %error, "could not perform an action on the server");
             node.desk().trouble = Some(error.to_string());
             return FAILED;
         }
@@ -107,14 +113,14 @@ pub(super) fn end(node: &Arc<Node>, actions: Vec<NodeAction>) {
 fn name(action: &NodeAction) -> &'static str {
     match action {
         NodeAction::SetDataAside { .. } => "setting the data directory aside",
-        NodeAction::Start { .. } => "a start",
-        NodeAction::Configure { .. } => "a change of the configuration",
-        NodeAction::StopDiverged { .. } | NodeAction::Stop | NodeAction::Restart => "a stop",
+        NodeAction::Start { .. } => "server startup",
+        NodeAction::Configure { .. } => "a configuration change",
+        NodeAction::StopDiverged { .. } | NodeAction::Stop | NodeAction::Restart => "a server stop",
         NodeAction::Promote { .. } => "a promotion",
-        NodeAction::Fence { .. } => "a fence",
+        NodeAction::Fence { .. } => "fencing",
         NodeAction::Shutdown { .. } => "a shutdown",
-        NodeAction::KeepRestored { .. } => "taking the restored data over",
-        NodeAction::MarkStrayed { .. } => "marking the data directory",
+        NodeAction::KeepRestored { .. } => "adopting the restored data directory",
+        NodeAction::MarkStrayed { .. } => "marking the data directory as diverged",
         NodeAction::CreateDatabase
         | NodeAction::Copy { .. }
         | NodeAction::Restore { .. }

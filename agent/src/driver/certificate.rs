@@ -34,7 +34,10 @@ pub async fn keep_in_step(
             });
             match set {
                 Ok(()) => (known, pending) = (now, true),
-                Err(error) => tracing::error!(error, "the server keeps the certificate that it has"),
+                Err(error) => tracing::error!(
+                    error,
+                    "could not renew the server certificate; the current certificate remains in use"
+                ),
             }
         }
         if pending {
@@ -43,9 +46,9 @@ pub async fn keep_in_step(
             match server.instance.take_up_credentials().await {
                 Ok(()) => {
                     pending = false;
-                    tracing::info!("the server has a new certificate");
+                    tracing::info!("installed a new server certificate");
                 }
-                Err(error) => tracing::debug!(%error, "the server has not taken its new certificate yet"),
+                Err(error) => tracing::debug!(%error, "could not apply the new server certificate; retrying"),
             }
         }
     }

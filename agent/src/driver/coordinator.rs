@@ -2,8 +2,9 @@
 
 use super::node::Node;
 use super::peers::{Peers, envelope, within};
+use super::retry_log::warn_if;
 use super::supervision::{Released, release};
-use crate::ports::Consensus;
+use crate::ports::{Consensus, ProposeError};
 use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
 use agent_core::decide::cluster::{
@@ -210,9 +211,13 @@ impl Coordinator {
         for action in decision.actions {
             match action {
                 ClusterAction::Propose(command) => {
-                    let what = format!("{command:?}");
+                    let json = serde_json::to_value(&command).unwrap_or_default();
+                    let what = json.get("do").and_then(serde_json::Value::as_str);
                     if let Err(error) = self.consensus().propose(command, PROPOSAL).await {
-                        tracing::warn!(%error, command = what, "the decision was not committed");
+                        // The state changed after the decision, or the agent is stopping.
+                        let routine =
+                            matches!(error, ProposeError::Rejected(_) | ProposeError::Stopped { .. });
+                        warn_if!(!routine, %error, command = what, "could not commit a decision");
                     }
                 }
                 ClusterAction::AskBound { next, receipt } => self.ask_bound(state, next, receipt).await,
@@ -253,7 +258,9 @@ impl Coordinator {
         };
         match within(BOUND, client.bound(request)).await {
             Ok(reply) => self.note_bound(node, next, Duration::from_nanos(reply.bound_ns)),
-            Err(error) => tracing::debug!(%node, error, "did not say how long it is bound"),
+            Err(error) => {
+                tracing::debug!(%node, error, "could not query the remaining time of the voter's promise")
+            }
         }
     }
 
@@ -319,7 +326,7 @@ impl Coordinator {
             return release(&self.node, epoch, receipt, wait_for).await;
         }
         let client = self.peers.client(state, node);
-        let mut client = client.ok_or_else(|| format!("the address of node {node} is not known"))?;
+        let mut client = client.ok_or_else(|| format!("the address of node {node} is unknown"))?;
         let request = ReleaseRequest {
             envelope: Some(envelope(state, self.node.id(), node)),
             epoch: epoch.0,
@@ -341,7 +348,7 @@ impl Coordinator {
             }
             Some(release_reply::Answer::BoundNs(bound)) => Ok(Released::Bound(Duration::from_nanos(bound))),
             Some(release_reply::Answer::Failed(error)) => Err(error),
-            None => Err("an empty answer".to_owned()),
+            None => Err("empty response".to_owned()),
         }
     }
 
@@ -355,8 +362,10 @@ impl Coordinator {
             Ok(Released::Pledged(release)) => {
                 round.released.insert(node, release);
             }
-            Ok(Released::Bound(bound)) => tracing::debug!(%node, ?bound, "is still bound"),
-            Err(error) => tracing::debug!(%node, error, "did not pledge"),
+            Ok(Released::Bound(bound)) => {
+                tracing::debug!(%node, ?bound, "voter is still bound by its promise")
+            }
+            Err(error) => tracing::debug!(%node, error, "could not obtain a pledge from the voter"),
         }
         drop(desk);
         self.node.reports.announce();

@@ -39,11 +39,11 @@ pub(super) fn look_for_backup(node: &Arc<Node>, state: &ClusterState) {
         let found = match looked {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
-                tracing::warn!(error, "no backup to restore from can be found");
+                tracing::warn!(error, "could not find a backup to restore from");
                 None
             }
             Err(_) => {
-                tracing::warn!("the repositories do not answer in time; they are done without");
+                tracing::warn!("the search for a backup timed out; continuing without the repositories");
                 None
             }
         };
@@ -60,7 +60,11 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
     hands.conf = None;
     let rung = (!is_holder(&node.consensus.state(), &from)).then_some(Rung::Standby);
     let progress = |bytes: u64, total: Option<u64>| tracing::debug!(bytes, total, "base backup");
-    tracing::info!(host = from.host, port = from.port, "copying a running server");
+    tracing::info!(
+        host = from.host,
+        port = from.port,
+        "taking a base backup from a running server"
+    );
     if let Err(error) = server.instance.base_backup(&from, progress).await {
         node.desk().memory.failed_rungs.extend(rung);
         return Err(error.into());
@@ -90,7 +94,7 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     note(
         &node,
         "restored-from-backup",
-        format!("its data is that of backup {backup}"),
+        format!("restored the data directory from backup {backup}"),
     );
     came(&node, epoch, Some(Rung::Repository)).await
 }

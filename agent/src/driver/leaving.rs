@@ -25,15 +25,15 @@ pub async fn leave(node: &Arc<Node>) {
     let me = node.id();
     if holds(&node.consensus.state(), me) {
         match hand_over(node, server).await {
-            Ok(to) => tracing::info!(%to, "handed over"),
-            Err(why) => tracing::warn!(why, "the machine of the primary stops without a switchover"),
+            Ok(to) => tracing::info!(%to, "switchover completed"),
+            Err(why) => tracing::info!(why, "shutting down the primary without a switchover"),
         }
     }
     let state = node.consensus.state();
     if holds(&state, me) {
         // With its receipt the others need not wait for the end of the lease.
         if let Err(error) = shut_down(node, server, state.epoch).await {
-            tracing::error!(%error, "the primary could not be shut down in order");
+            tracing::error!(%error, "could not shut down the primary cleanly");
         }
         node.report_now.notify_one();
     }
@@ -54,8 +54,8 @@ pub async fn shut_server(instance: &Instance) {
         Err(error) => Err(error),
     };
     match exited {
-        Ok(()) => tracing::info!("no server runs here any more"),
-        Err(error) => tracing::error!(%error, "the server is left to whoever stops the machine"),
+        Ok(()) => tracing::info!("the server is stopped"),
+        Err(error) => tracing::error!(%error, "could not stop the server; the system shutdown will kill it"),
     }
 }
 
@@ -74,7 +74,10 @@ async fn hand_over(node: &Arc<Node>, server: &ServerSide) -> Result<NodeId, Stri
         Some(running) => (running.request.clone(), running.to),
         None => order(node, &state).await?,
     };
-    tracing::info!(to = state.name_of(to), "handing over");
+    tracing::info!(
+        to = state.name_of(to),
+        "starting a switchover before system shutdown"
+    );
     let mut states = node.consensus.watch();
     let mut ended: Option<Instant> = None;
     loop {
@@ -95,15 +98,18 @@ async fn hand_over(node: &Arc<Node>, server: &ServerSide) -> Result<NodeId, Stri
             .is_some_and(|running| running.phase == SwitchoverPhase::Preparing);
         if preparing && serves_without(node, &state, to) {
             // Its machine may be stopped as well, as one of all.
-            return Err(format!("{} does not stream any more", state.name_of(to)));
+            return Err(format!(
+                "standby \"{}\" is no longer streaming",
+                state.name_of(to)
+            ));
         }
         if server.instance.postmaster().borrow().is_none()
             && ended.get_or_insert_with(Instant::now).elapsed() > GRANT
         {
-            return Err("the server has ended, and nobody is the primary yet".to_owned());
+            return Err("the server has stopped, but no new primary has been chosen yet".to_owned());
         }
         tokio::select! {
-            changed = states.changed() => changed.map_err(|_| "the consensus has ended".to_owned())?,
+            changed = states.changed() => changed.map_err(|_| "Raft has stopped on this node".to_owned())?,
             () = tokio::time::sleep(LOOK) => {}
         }
     }

@@ -24,6 +24,7 @@ mod promoting;
 pub mod publisher;
 pub mod reporter;
 mod restoring;
+mod retry_log;
 mod starting;
 mod state_follower;
 mod stonith;

@@ -2,6 +2,7 @@
 
 use super::marks::{Marks, MarksFile};
 use super::restoring::{RestoredFile, RestoredMark};
+use super::retry_log::Failures;
 use super::{Clock, Reports};
 use crate::fencing::Fencer;
 use crate::fencing::kernel_lease::KernelLeasing;
@@ -21,7 +22,7 @@ use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
 use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation, Progress};
 use agent_core::vitals::Vitals;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -110,6 +111,24 @@ pub(super) enum Errand {
     Fence,
 }
 
+impl Errand {
+    /// Completes the message "could not ...".
+    pub(super) fn action(self) -> &'static str {
+        match self {
+            Errand::OpenGate => "start accepting writes",
+            Errand::MarkSync => "mark the change of the synchronous set in the WAL",
+            Errand::Checkpoint => "prepare the switchover",
+            Errand::Propose => "update the cluster state",
+            Errand::Slots => "maintain the physical replication slots",
+            Errand::LogicalSlots => "maintain the logical replication slots",
+            Errand::LookForBackup => "search for a backup",
+            Errand::MarkConsistent => "mark the data directory as consistent",
+            Errand::ArchiveHistory => "archive the timeline history",
+            Errand::Fence => "fence the server",
+        }
+    }
+}
+
 /// What is known of the server's configuration by whoever changed it last.
 #[derive(Default)]
 pub(super) struct Hands {
@@ -147,6 +166,8 @@ pub(super) struct Desk {
     pub restarting: bool,
     /// Errands under way beside the loop: each at most once at a time.
     pub errands: BTreeSet<Errand>,
+    /// The failures of each errand since its last success.
+    pub errand_failures: BTreeMap<Errand, Failures>,
     /// How often a rewind to this epoch's holder has failed.
     pub rewind_failures: (Epoch, u32),
     pub receipt: Option<FenceReceipt>,
@@ -178,7 +199,7 @@ impl Node {
                 // Restored data that are started like any other would count for what they are not.
                 tracing::error!(
                     error,
-                    "whose data the data directory holds is not known: it is not started"
+                    "could not read the restore state of the data directory; the server will not be started"
                 );
                 (None, true)
             }
@@ -235,6 +256,7 @@ impl Node {
                 started: None,
                 restarting: false,
                 errands: BTreeSet::new(),
+                errand_failures: BTreeMap::new(),
                 rewind_failures: (Epoch(0), 0),
                 receipt: None,
                 trouble: None,

@@ -4,6 +4,7 @@ use super::at_work::{self, AtWork};
 use super::copying;
 use super::node::{Errand, Node, ServerSide};
 use super::perform::errand;
+use super::retry_log::warn_if;
 use crate::fencing::Fenced;
 use crate::neighbours::Moment;
 use agent_core::cluster::ClusterState;
@@ -42,7 +43,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     if node.desk().memory.keeps_running
         && let Err(error) = server.instance.enter().await
     {
-        tracing::error!(%error, "the running server cannot be taken over as it is");
+        tracing::error!(%error, "could not adopt the running server");
     }
     let mut state = node.consensus.watch();
     let mut lease = node.lease.watch();
@@ -197,7 +198,13 @@ fn turn(
     if let Some(doing) = doing {
         node.desk().explain.clone_from(&decision.reasons);
         if !decision.actions.is_empty() {
-            tracing::warn!(rule = decision.rule, doing, "the server has to end meanwhile");
+            let running = server.instance.postmaster().borrow().is_some();
+            warn_if!(
+                running,
+                rule = decision.rule,
+                doing,
+                "fencing the server while another action is in progress"
+            );
             at_work::end(node, decision.actions);
         }
         return if doing == "a pledge" { BUSY } else { CALM };

@@ -126,11 +126,11 @@ impl DriverOverview {
             detail,
         };
         let leader = self.node.consensus.raft_leader();
-        let leader = leader.ok_or_else(|| no_leader("this node knows of none".to_owned()))?;
+        let leader = leader.ok_or_else(|| no_leader("this node knows of no Raft leader".to_owned()))?;
         let state = self.node.consensus.state();
         let client = self.peers.client(&state, leader);
         let mut client =
-            client.ok_or_else(|| no_leader(format!("the address of node {leader} is not known")))?;
+            client.ok_or_else(|| no_leader(format!("the address of node {leader} is unknown")))?;
         let request = ExplainRequest {
             envelope: Some(envelope(&state, self.node.id(), leader)),
         };
@@ -139,7 +139,7 @@ impl DriverOverview {
             .map_err(no_leader)?;
         if !reply.leads {
             return Err(no_leader(format!(
-                "{} does not lead any more",
+                "node \"{}\" is no longer the Raft leader",
                 state.name_of(leader)
             )));
         }

@@ -39,16 +39,19 @@ impl DriverServer {
         let node = &self.node;
         let state = node.consensus.state();
         if state.holder == Some(node.id()) {
-            return Err("it is the primary: pgctl switchover first".to_owned());
+            return Err("the node is the primary; run \"pgctl switchover\" first".to_owned());
         }
         if let Some(pause) = &state.pause {
             return Err(format!(
-                "automation is paused ({}), and nobody would start it again: pgctl resume",
+                "automation is paused ({}), so the server would not be started again; run \"pgctl \
+                 resume\" first",
                 pause.reason
             ));
         }
         match &node.desk().job {
-            Some(job) => Err(format!("{job} is at work: pgctl list shows when it is done")),
+            Some(job) => Err(format!(
+                "{job} is in progress; wait until \"pgctl list\" shows that it has finished"
+            )),
             None => Ok(()),
         }
     }
@@ -58,7 +61,7 @@ impl DriverServer {
         let mut client = self
             .peers
             .client(&state, node)
-            .ok_or("its address is not known")?;
+            .ok_or("the node's address is unknown")?;
         let request = TrySettingsRequest {
             envelope: Some(envelope(&state, self.node.id(), node)),
             settings: serde_json::to_vec(settings).map_err(|error| error.to_string())?,
@@ -133,7 +136,7 @@ impl ServerHere for DriverServer {
             if node.consensus.state().holder.is_none() {
                 return Err("there is no primary to copy from yet".to_owned());
             }
-            tracing::info!("the data are copied anew by an operator's word");
+            tracing::info!("reinitializing the standby at an operator's request");
             node.desk().memory.copy_ordered = true;
             node.look_now.notify_one();
             Ok(())

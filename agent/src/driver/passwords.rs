@@ -29,9 +29,9 @@ pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: wat
             match server.instance.take_up_credentials().await {
                 Ok(()) => {
                     pending = false;
-                    tracing::info!("the servers of this cluster have new passwords with each other");
+                    tracing::info!("applied new passwords for connections between the cluster's servers");
                 }
-                Err(error) => tracing::debug!(%error, "the server has not taken the new passwords yet"),
+                Err(error) => tracing::debug!(%error, "could not apply the new passwords; retrying"),
             }
         }
         tokio::select! {

@@ -3,6 +3,7 @@
 use crate::links::Connector;
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
+use agent_core::units::Span;
 use proto::supervision::Envelope;
 use proto::supervision::supervision_client::SupervisionClient;
 use std::collections::BTreeMap;
@@ -73,6 +74,6 @@ pub(super) async fn within<T>(
     match tokio::time::timeout(deadline, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {deadline:?}")),
+        Err(_) => Err(format!("no response within {}", Span(deadline))),
     }
 }

@@ -4,6 +4,7 @@ use super::copying;
 use super::node::{Desk, Errand, Node, ServerSide, server_conf};
 use super::promoting::{open_gate, promote};
 use super::restoring;
+use super::retry_log::{Failures, warn_if};
 use super::starting::start;
 use crate::fencing::CleanEnd;
 use crate::lease::KernelRefusal;
@@ -33,11 +34,13 @@ const REWINDS: u32 = 3;
 pub(super) enum PerformError {
     #[error(transparent)]
     Postgres(#[from] PgError),
-    #[error("could not note what is known of the data directory: {0}; free space in the agent's state_dir")]
+    #[error(
+        "could not record the state of the data directory: {0}; free disk space in the agent's state_dir"
+    )]
     Marks(#[from] std::io::Error),
-    #[error("the cluster did not confirm that this node creates the database: {0}")]
+    #[error("could not confirm that this node was chosen to run initdb: {0}")]
     NotChosen(ProposeError),
-    #[error("the lease of epoch {0} ended before the promotion")]
+    #[error("the lease of epoch {0} expired before the promotion")]
     LeaseOver(Epoch),
     #[error(transparent)]
     KernelLease(#[from] KernelRefusal),
@@ -74,7 +77,9 @@ pub(super) async fn perform(
         NodeAction::StopDiverged { epoch, source } => stop_diverged(node, server, epoch, &source).await,
         NodeAction::Promote { grant, conf } => promote(node, server, grant, conf).await,
         NodeAction::Fence { epoch, why } => {
-            tracing::warn!(%epoch, why, "fencing the server");
+            // A clean start or stop also ends an epoch, with the server already shut down.
+            let running = server.instance.postmaster().borrow().is_some();
+            warn_if!(running || node.gate_open(epoch), %epoch, why, "fencing the server");
             node.lease.stop_renewing(epoch);
             // A process in uninterruptible sleep may hold it up for as long as a disk stalls: the loop goes on meanwhile.
             let _ = tokio::time::timeout(FENCE, server.fencer.end_server(epoch)).await;
@@ -82,7 +87,7 @@ pub(super) async fn perform(
         }
         NodeAction::Stop => stop(server).await,
         NodeAction::Restart => {
-            tracing::info!("the server is restarted by an operator's order");
+            tracing::info!("restarting the server at an operator's request");
             node.tell(Moment::BeforeRestart).await;
             node.desk().restarting = true;
             stop(server).await
@@ -120,7 +125,10 @@ pub(super) async fn perform(
         }
         NodeAction::KeepRestored { .. } => restoring::keep(node).await,
         NodeAction::MarkStrayed { why } => {
-            tracing::error!(why, "the data directory counts for nothing until it was rewound");
+            tracing::error!(
+                why,
+                "the data directory has diverged and cannot be used until it is rewound"
+            );
             server.instance.mark_strayed(&why).await?;
             Ok(())
         }
@@ -144,19 +152,19 @@ where
     drop(desk);
     let (node, name) = (node.clone(), name.to_owned());
     tokio::spawn(async move {
-        tracing::info!(job = name, "started");
+        tracing::info!(job = name, "job started");
         let outcome = work.await;
         let mut desk = node.desk();
         desk.job = None;
         match outcome {
             Ok(()) => {
-                tracing::info!(job = name, "done");
+                tracing::info!(job = name, "job completed");
                 desk.trouble = None;
                 desk.memory.job_failed_at = None;
                 desk.memory.jobs_failed = 0;
             }
             Err(error) => {
-                tracing::error!(job = name, %error, "failed");
+                tracing::error!(job = name, %error, "job failed");
                 desk.trouble = Some(format!("{name}: {error}"));
                 desk.memory.job_failed_at = Some(node.clock.now());
                 desk.memory.jobs_failed = desk.memory.jobs_failed.saturating_add(1);
@@ -177,10 +185,21 @@ where
     }
     let node = node.clone();
     tokio::spawn(async move {
+        let started = node.clock.now();
         if let Err(error) = work.await {
-            tracing::warn!(errand = ?kind, error, "failed, and is tried again");
+            let now = node.clock.now();
+            let persistent = node
+                .desk()
+                .errand_failures
+                .entry(kind)
+                .or_default()
+                .record(started, now);
+            let urgent = persistent || kind == Errand::Fence;
+            warn_if!(urgent, errand = ?kind, error, "could not {}; retrying", kind.action());
             // A failing errand must not be repeated as fast as the loop turns.
             tokio::time::sleep(Duration::from_millis(200)).await;
+        } else {
+            node.desk().errand_failures.remove(&kind);
         }
         node.desk().errands.remove(&kind);
         node.look_now.notify_one();
@@ -206,7 +225,7 @@ async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     let server = server_of(&node)?;
     let _hands = server.hands.lock().await;
     let system_id = server.instance.initdb().await?;
-    tracing::info!(%system_id, "created the database");
+    tracing::info!(%system_id, "initialized the data directory");
     Ok(())
 }
 
@@ -219,12 +238,17 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     node.desk().memory.broken = false;
     match server.instance.rewind(&from).await {
         Ok(report) => {
-            tracing::info!(fork = %report.fork, rewound = report.rewound, kept = ?report.diverged_wal, "rewound");
+            let kept = report.diverged_wal.as_deref().and_then(std::path::Path::to_str);
+            tracing::info!(fork = %report.fork, rewound = report.rewound, kept, "rewind completed");
             if let Some(kept) = &report.diverged_wal {
                 note(
                     &node,
                     "diverged-wal-kept",
-                    format!("WAL beyond {} is kept in {}", report.fork, kept.display()),
+                    format!(
+                        "diverged WAL after {} was saved in {}",
+                        report.fork,
+                        kept.display()
+                    ),
                 );
             }
             node.desk().memory.broken = true;
@@ -348,7 +372,7 @@ pub(super) async fn stop(server: &ServerSide) -> Result<(), PerformError> {
         Err(error) => Err(error),
     };
     if let Err(error) = exited {
-        tracing::warn!(%error, "the server does not stop; its processes are ended");
+        tracing::warn!(%error, "could not stop the server; killing its processes");
         let killer = server.instance.killer();
         let killed = tokio::task::spawn_blocking(move || killer.kill(STOP)).await;
         if !matches!(killed, Ok(Ok(_))) {
@@ -371,7 +395,8 @@ pub(super) async fn shut_down(
     let stopped = server.instance.stop(StopMode::Fast, deadline).await;
     match stopped {
         Ok(stopped) => {
-            tracing::info!(%epoch, end = ?stopped.clean_end, "shut down");
+            let end = stopped.clean_end.map(|end| end.to_string());
+            tracing::info!(%epoch, end = end.as_deref(), "shut down the primary");
             let clean_end = stopped.clean_end.map(|at| CleanEnd { at, data });
             let _ = tokio::time::timeout(FENCE, server.fencer.was_shut_down(epoch, clean_end)).await;
             server.instance.wait_exit(Duration::from_secs(30)).await?;
@@ -379,7 +404,7 @@ pub(super) async fn shut_down(
         }
         Err(error) => {
             drop(hands);
-            tracing::error!(%error, "the shutdown did not end in time; the server is ended");
+            tracing::error!(%error, "the shutdown did not end in time; killing the server");
             node.lease.stop_renewing(epoch);
             server.fencer.end_server(epoch).await;
             Err(error.into())
@@ -389,12 +414,17 @@ pub(super) async fn shut_down(
 
 /// Has a command committed, however long it takes, unless it is refused.
 pub(super) async fn tell(node: &Arc<Node>, command: Command) -> Result<(), String> {
+    let mut failures = Failures::default();
     loop {
+        let started = node.clock.now();
         match node.consensus.propose(command.clone(), PROPOSAL).await {
             Ok(_) => return Ok(()),
             Err(ProposeError::Rejected(rejected)) => return Err(rejected.to_string()),
             Err(error @ ProposeError::Stopped { .. }) => return Err(error.to_string()),
-            Err(error) => tracing::warn!(%error, "the cluster could not be told yet"),
+            Err(error) => {
+                let persistent = failures.record(started, node.clock.now());
+                warn_if!(persistent, %error, "could not update the cluster state; retrying");
+            }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -419,7 +449,7 @@ pub fn note(node: &Arc<Node>, kind: &str, text: String) {
     let node = node.clone();
     tokio::spawn(async move {
         if let Err(error) = tell(&node, command).await {
-            tracing::warn!(error, "a note to the operators was lost");
+            tracing::warn!(error, "could not record an event");
         }
     });
 }
@@ -436,7 +466,7 @@ async fn checkpoint_for(node: Arc<Node>, request: RequestId) -> Result<(), Strin
     {
         let end = Command::EndSwitchover {
             request,
-            why: format!("the old primary serves on, for its clients could not be made to wait: {why}"),
+            why: format!("could not pause client connections, so the primary is unchanged: {why}"),
             at: wall(),
         };
         return tell(&node, end).await;

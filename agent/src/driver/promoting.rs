@@ -57,13 +57,13 @@ pub(super) async fn promote(
             match configured {
                 Ok(_) => hands.conf = Some(conf),
                 // The next look has it done.
-                Err(error) => tracing::warn!(%error, "the new primary's configuration is not in force yet"),
+                Err(error) => tracing::warn!(%error, "could not apply the new primary's configuration yet"),
             }
             // From here on the data is this epoch's own line; an older mark says nothing any more.
             node.mark(Some(grant.epoch()), false).await?;
             // A restore of the cluster ends with this; what it leaves undone is done at the next look.
             if let Err(error) = restoring::keep(node).await {
-                tracing::warn!(%error, "the mark of the restored data is still there");
+                tracing::warn!(%error, "could not remove the restore marker");
             }
             Ok(())
         }
@@ -163,7 +163,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
     let lease = node.lease.status();
     if !(lease.epoch == epoch && lease.valid()) {
         return Err(format!(
-            "the lease of epoch {epoch} ended before its first row was acknowledged"
+            "the lease of epoch {epoch} expired before its first commit was acknowledged"
         ));
     }
     node.turn_gate(Some(epoch));
@@ -171,7 +171,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
     node.tell(Moment::Promotion).await;
     node.look_now.notify_one();
     node.report_now.notify_one();
-    tracing::info!(%epoch, %lsn, "the gate is open: the first row of this epoch is acknowledged");
+    tracing::info!(%epoch, %lsn, "accepting writes: the first commit of this epoch was acknowledged");
     let open = Command::OpenGate {
         epoch,
         timeline: state.timeline,

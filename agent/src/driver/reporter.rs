@@ -102,7 +102,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut state = node.consensus.watch();
     loop {
         if let Err(error) = send(&node, &peers).await {
-            tracing::debug!(error, "the report did not arrive");
+            tracing::debug!(error, "could not send the node report to the coordinator");
         }
         tokio::select! {
             () = tokio::time::sleep(EVERY) => {}
@@ -123,7 +123,7 @@ async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), String> {
         return Ok(());
     };
     let client = peers.client(&state, leader);
-    let mut client = client.ok_or_else(|| format!("the address of node {leader} is not known"))?;
+    let mut client = client.ok_or_else(|| format!("the address of node {leader} is unknown"))?;
     let request = ReportRequest {
         envelope: Some(envelope(&state, node.id(), leader)),
         report: serde_json::to_vec(&own).map_err(|error| error.to_string())?,

@@ -52,10 +52,15 @@ impl RestoredFile {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(format!("{}: {error}", self.path.display())),
+            Err(error) => {
+                return Err(format!(
+                    "could not read file \"{}\": {error}",
+                    self.path.display()
+                ));
+            }
         };
         let Sealed::Whole(text) = sealed::open(&bytes) else {
-            return Err(format!("{} is damaged", self.path.display()));
+            return Err(format!("file \"{}\" is corrupt", self.path.display()));
         };
         serde_json::from_str(text)
             .map(Some)
@@ -144,7 +149,7 @@ pub(crate) fn take_up(node: &Node, restores: &dyn Restores) {
     {
         tracing::error!(
             error,
-            "the restored server gets no WAL: pgctl restore --abort, or --step"
+            "cannot supply WAL to the restored server; run \"pgctl restore\" with --abort or --step"
         );
     }
 }
@@ -168,7 +173,10 @@ pub(super) async fn restore(
         let act = RestoreAct::Trouble {
             id,
             round,
-            why: format!("{}: {error}", node.consensus.state().name_of(node.id())),
+            why: format!(
+                "could not read file \"{}\": {error}",
+                node.consensus.state().name_of(node.id())
+            ),
         };
         let command = Command::Restore {
             request: None,
@@ -177,7 +185,7 @@ pub(super) async fn restore(
         };
         // It is for people; the next attempt tells again.
         if let Err(error) = node.consensus.propose(command, Duration::from_secs(5)).await {
-            tracing::warn!(%error, "the cluster could not be told why the restore fails");
+            tracing::warn!(%error, "could not report the restore failure to the cluster");
         }
     }
     outcome
@@ -191,13 +199,13 @@ async fn try_restore(
     goes_on: bool,
 ) -> Result<(), PerformError> {
     let server = server_of(node)?;
-    let missing = |what: &str| PerformError::Restore(format!("{what} is not there"));
+    let missing = |what: &str| PerformError::Restore(format!("{what} is missing"));
     let restores = node.restores.get().ok_or_else(|| missing("a repository"))?;
     let system_id = node
         .consensus
         .state()
         .system_id
-        .ok_or_else(|| missing("the database"))?;
+        .ok_or_else(|| missing("the cluster's system identifier"))?;
     let major = server.instance.version_num() / 10_000;
     let mut hands = server.hands.lock().await;
     hands.conf = None;
@@ -279,7 +287,7 @@ pub(super) async fn put_back(node: Arc<Node>, id: RequestId) -> Result<(), Perfo
     note(
         &node,
         "old-data-back",
-        "the data from before the restore are in place".to_owned(),
+        "the data directory from before the restore is back in place".to_owned(),
     );
     Ok(())
 }
@@ -296,7 +304,7 @@ pub(super) async fn keep(node: &Arc<Node>) -> Result<(), PerformError> {
             node,
             "restored-data-kept",
             format!(
-                "the data from before the restore are in {}; delete them when they are of no use any more",
+                "the data directory from before the restore is in {}; delete it when you no longer need it",
                 aside.display()
             ),
         );

@@ -69,14 +69,17 @@ async fn allow(node: Arc<Node>, promise: Duration) {
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
-    tracing::error!(error = why, "this voter cannot grant the newest terms");
+    tracing::error!(
+        error = why,
+        "this voter cannot accept the latest lease timing parameters"
+    );
     tokio::time::sleep(AGAIN).await;
 }
 
 async fn settle(node: Arc<Node>, version: u64) {
     let settled = Command::VotersSettled { version };
     if let Err(error) = node.consensus.propose(settled, PROPOSAL).await {
-        tracing::debug!(%error, "the new voters are not settled yet");
+        tracing::debug!(%error, "could not complete the change of voters yet");
         tokio::time::sleep(AGAIN).await;
     }
 }

@@ -66,7 +66,7 @@ impl Coordinator {
                         break;
                     }
                 }
-                tracing::warn!(%epoch, name, attempt, "turning the machine of the old primary off");
+                tracing::warn!(%epoch, name, attempt, "powering off the old primary's machine");
                 if coordinator
                     .attempt(target, &name, epoch, deadline, tries == attempt)
                     .await
@@ -90,27 +90,27 @@ impl Coordinator {
         let outcome = self.node.stonith.turn_off(name, deadline).await;
         let failure = match outcome {
             Ok(off) => {
-                tracing::warn!(%epoch, name, device = off.device, "the machine of the old primary is off");
+                tracing::warn!(%epoch, name, device = off.device, "the old primary's machine is powered off");
                 record(&self.node, proof(&self.node, target, epoch, begun, off))
                     .await
                     .err()
             }
             Err(error) => {
-                tracing::error!(%epoch, name, %error, "the machine of the old primary could not be turned off");
+                tracing::error!(%epoch, name, %error, "could not power off the old primary's machine");
                 Some(error.to_string())
             }
         };
         let off = failure.is_none();
         let first = self.note_attempt(epoch, failure.as_ref(), off || last);
         if let Some(failure) = failure.filter(|_| first) {
-            let text = format!("{name}, the holder of epoch {epoch}: {failure}");
+            let text = format!("{name}, the primary of epoch {epoch}: {failure}");
             let note = Command::Note {
                 kind: "turn-off-failed".to_owned(),
                 text,
                 at: wall(),
             };
             if let Err(error) = self.node.consensus.propose(note, PROPOSAL).await {
-                tracing::debug!(%error, "the failure was not noted");
+                tracing::debug!(%error, "could not record the STONITH failure");
             }
         }
         self.node.reports.announce();
@@ -157,7 +157,7 @@ async fn record(node: &Node, proof: StonithProof) -> Result<(), String> {
             Err(error @ (ProposeError::Rejected(_) | ProposeError::Stopped { .. })) => {
                 return Err(error.to_string());
             }
-            Err(error) => tracing::warn!(%error, "the proof is not committed yet"),
+            Err(error) => tracing::warn!(%error, "could not commit the power-off confirmation yet"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -233,7 +233,7 @@ impl DriverDevices {
                 false => STATUS,
             };
             match self.peers.client(&state, by) {
-                None => Err("its address is not known".to_owned()),
+                None => Err("the node's address is unknown".to_owned()),
                 Some(mut client) => {
                     let request = FenceRequest {
                         envelope: Some(envelope(&state, self.node.id(), by)),
@@ -245,7 +245,7 @@ impl DriverDevices {
             }
         };
         let reply = reply.unwrap_or_else(|error| FenceReply {
-            error: format!("its agent did not answer: {error}"),
+            error: format!("the node's agent did not respond: {error}"),
             ..FenceReply::default()
         });
         DeviceTest {

@@ -45,7 +45,8 @@ impl SupervisionService {
         let envelope = envelope.ok_or_else(|| Status::invalid_argument("the message has no envelope"))?;
         if envelope.cluster_id != state.cluster_id || envelope.to != self.node.id().0 {
             return Err(Status::failed_precondition(format!(
-                "this is node {} of cluster {}, the message is for node {} of cluster {}: check the member's address",
+                "node {} of cluster {} received a message for node {} of cluster {}; check the member's \
+                 address",
                 self.node.id(),
                 state.cluster_id,
                 envelope.to,
@@ -74,7 +75,7 @@ impl Supervision for SupervisionService {
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         if report.node != from {
             return Err(Status::invalid_argument(
-                "the report is of another node than its sender",
+                "the node in the report does not match the sender",
             ));
         }
         let taken = self.node.consensus.raft_leader() == Some(self.node.id());
@@ -147,7 +148,7 @@ impl Supervision for SupervisionService {
         self.check(request.envelope.as_ref())?;
         let target = NodeId(request.node);
         if target == self.node.id() {
-            return Err(Status::invalid_argument("a node does not turn itself off"));
+            return Err(Status::invalid_argument("a node cannot power itself off"));
         }
         Ok(Response::new(use_devices(&self.node, target, request.off).await))
     }
@@ -257,7 +258,7 @@ async fn cut_off(node: &Arc<Node>, server: &ServerSide, epoch: Epoch) -> Release
         };
     }
     let Ok(mut hands) = tokio::time::timeout(WAIT_FOR_HANDS, server.hands.lock()).await else {
-        tracing::warn!("the server is busy with something else and cannot be cut off from its upstream");
+        tracing::warn!("could not disconnect the standby from its upstream: another action is in progress");
         return Release::default();
     };
     let seen = server.instance.observe().await;
@@ -283,7 +284,7 @@ async fn cut_off(node: &Arc<Node>, server: &ServerSide, epoch: Epoch) -> Release
             of_these_data(Some(position))
         }
         Err(error) => {
-            tracing::warn!(%error, "the standby could not be cut off from its upstream");
+            tracing::warn!(%error, "could not disconnect the standby from its upstream");
             Release::default()
         }
     }

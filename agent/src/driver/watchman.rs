@@ -22,7 +22,8 @@ const EVERY: Duration = Duration::from_millis(100);
 /// If the operating system gives no thread.
 pub fn start(node: &Arc<Node>, stop: watch::Receiver<bool>) -> std::io::Result<()> {
     let Some(server) = &node.server else { return Ok(()) };
-    let probing = Probing::start(&server.instance)?;
+    let ballast_bytes = node.consensus.state().settings.disk_ballast_bytes;
+    let probing = Probing::start(&server.instance, ballast_bytes)?;
     let node = node.clone();
     std::thread::Builder::new()
         .name("watchman".to_owned())
@@ -53,7 +54,7 @@ fn watch_once(node: &Node, server: &ServerSide, probing: &Probing) {
     };
     for action in &decision.actions {
         if let NodeAction::Fence { epoch, why } = action {
-            tracing::warn!(%epoch, why, rule = decision.rule, "the watchman gives the lease up");
+            tracing::warn!(%epoch, why, rule = decision.rule, "the health monitor is releasing the lease");
             node.lease.stop_renewing(*epoch);
             server.fencer.lease_over(*epoch);
             if decision.rule == SERVER_HANGS {

@@ -36,7 +36,7 @@ impl Account {
         let user = match &config.os_user {
             Some(name) => lookup_name(name).ok_or_else(|| {
                 wrong(format!(
-                    "this machine has no user \"{name}\"; create it with `useradd`"
+                    "operating system user \"{name}\" does not exist; create it with useradd"
                 ))
             })?,
             None if !own.is_root() => lookup_uid(own).ok_or_else(|| {
@@ -48,14 +48,15 @@ impl Account {
                 .or_else(|| owner(&config.data_dir))
                 .ok_or_else(|| {
                     wrong(
-                        "the agent is root and there is no user `postgres`: name the server's user"
+                        "the agent runs as root and user \"postgres\" does not exist; specify the user \
+                         that runs PostgreSQL"
                             .to_owned(),
                     )
                 })?,
         };
         if user.uid.is_root() {
             return Err(wrong(
-                "PostgreSQL refuses to run as root; name another user".to_owned(),
+                "PostgreSQL cannot run as root; specify another user".to_owned(),
             ));
         }
         if !own.is_root() && user.uid != own {
@@ -65,7 +66,7 @@ impl Account {
             )));
         }
         let c_name =
-            CString::new(user.name.as_str()).map_err(|_| wrong("the name holds a NUL byte".to_owned()))?;
+            CString::new(user.name.as_str()).map_err(|_| wrong("the name contains a NUL byte".to_owned()))?;
         let groups = getgrouplist(&c_name, user.gid).unwrap_or_else(|_| vec![user.gid]);
         Ok(Account {
             uid: user.uid,

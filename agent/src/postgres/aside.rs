@@ -21,10 +21,11 @@ impl Instance {
         self.move_aside(&place)?;
         let note = place.join("pgctl-set-aside.txt");
         let why = format!(
-            "{why}\nWhat it had in tablespaces was renamed in the same way: to start a server on it, take the endings off.\n"
+            "{why}\nIts tablespace directories were renamed in the same way. Remove the suffixes before \
+             starting a server on it.\n"
         );
         if let Err(error) = durable_file::replace(&note, &why, self.account(), 0o600) {
-            tracing::warn!(%error, "could not leave a note in the data directory that was set aside");
+            tracing::warn!(%error, "could not write the explanation file in the data directory that was set aside");
         }
         rewind::forget_unfinished(&self.config().state_dir)?;
         self.data_dir_replaced();
@@ -83,7 +84,7 @@ impl Instance {
     /// # Errors
     /// When a server or a job uses the data directory, or it cannot be renamed or removed.
     pub fn put_back(&self, aside: &Path) -> Result<(), PgError> {
-        let _claim = self.claim("put the old data back", "putting data back")?;
+        let _claim = self.claim("move the old data directory back", "putting data back")?;
         let data_dir = &self.config().data_dir;
         // Once it is gone from there, what lies in its place is the old data.
         if aside.exists() {

@@ -24,7 +24,7 @@ impl Instance {
         let session = self.session(&[], SQL_WITHIN).await?;
         let standby = session
             .text(
-                "ask whether it is a standby",
+                "check whether the server is in recovery",
                 "SELECT pg_is_in_recovery()",
                 SQL_WITHIN,
             )
@@ -34,7 +34,7 @@ impl Instance {
                      AND (pg_stat_file('pg_tblspc')).modification > checkpoint_time - interval '1 minute' \
                      FROM pg_control_checkpoint()";
         let fresh = session
-            .text("look for new tablespaces", fresh, SQL_WITHIN)
+            .text("check for new tablespaces", fresh, SQL_WITHIN)
             .await?;
         Ok(SourceFacts {
             new_tablespaces: fresh.as_deref() == Some("t"),
@@ -55,7 +55,7 @@ impl Instance {
         let session = self.session(&[], SQL_WITHIN).await?;
         let outside = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
                        WHERE pg_tablespace_location(oid) <> ''";
-        let outside = session.text("look for tablespaces", outside, SQL_WITHIN).await?;
+        let outside = session.text("list the tablespaces", outside, SQL_WITHIN).await?;
         let outside = outside.filter(|names| !names.is_empty());
         if let Some(names) = &outside
             && self.major() < STREAMED_SINCE
@@ -63,15 +63,17 @@ impl Instance {
             return Err(PgError::Unusable {
                 path: self.config().data_dir.clone(),
                 why: format!(
-                    "it has tablespaces outside of it ({names}), which are backed up from PostgreSQL {STREAMED_SINCE} on: \
-                     move what is in them (ALTER TABLE ... SET TABLESPACE pg_default) and drop them, or back up with \
-                     pg_basebackup"
+                    "backing up external tablespaces ({names}) requires PostgreSQL {STREAMED_SINCE} or \
+                     later; move their contents (ALTER TABLE ... SET TABLESPACE pg_default) and drop \
+                     them, or back up with pg_basebackup"
                 ),
             });
         }
         let slot =
             "SELECT pg_create_physical_replication_slot('pgctlbackup_' || pg_backend_pid(), true, true)";
-        session.execute("keep WAL for a backup", slot, SQL_WITHIN).await?;
+        session
+            .execute("retain WAL for a backup", slot, SQL_WITHIN)
+            .await?;
         if self.major() < STREAMED_SINCE {
             return self.copy_by_program(max_rate_kb, session);
         }
@@ -88,7 +90,7 @@ impl Instance {
     async fn make_checkpoint(&self) -> Result<(), PgError> {
         let session = self.session(&[], CHECKPOINT_WITHIN).await?;
         session
-            .execute("make a checkpoint", "CHECKPOINT", CHECKPOINT_WITHIN)
+            .execute("perform a checkpoint", "CHECKPOINT", CHECKPOINT_WITHIN)
             .await?;
         Ok(())
     }
@@ -100,7 +102,7 @@ impl Instance {
         lsn.and_then(|lsn| lsn.parse().ok()).ok_or(PgError::Deadline {
             doing,
             after: SQL_WITHIN,
-            why: "the server gave no position".to_owned(),
+            why: "the server returned no WAL position".to_owned(),
         })
     }
 }

@@ -31,7 +31,7 @@ impl Instance {
         from: &Upstream,
         progress: impl Fn(u64, Option<u64>) + Send,
     ) -> Result<(), PgError> {
-        let _claim = self.claim("copy the database", "base backup")?;
+        let _claim = self.claim("take a base backup", "base backup")?;
         self.require_absent()?;
         let place = self.unfinished_place()?;
         let mappings = self.mappings(from).await?;
@@ -68,7 +68,7 @@ impl Instance {
         for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
             let file = place.join(name);
             if !file.exists() {
-                let text = "# The server that this is a copy of has its configuration elsewhere.\n";
+                let text = "# The source server keeps its configuration outside its data directory.\n";
                 durable_file::replace(&file, text, self.account(), CONF_MODE)?;
             }
         }

@@ -87,7 +87,7 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
                 return Ok(None);
             };
             let outcome = copying.await.map_err(|error| error.to_string())?;
-            outcome.map_err(|why| format!("the server's base backup: {why}"))?;
+            outcome.map_err(|why| format!("base backup failed: {why}"))?;
             Ok(None)
         })
     }
@@ -118,8 +118,10 @@ async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<(), String>
                 Some((b'p', _)) => {}
                 other => {
                     return Err(format!(
-                        "an unknown message: {:?}",
-                        other.map(|(kind, _)| char::from(*kind))
+                        "unexpected message type \"{}\"",
+                        other
+                            .map(|(kind, _)| char::from(*kind).to_string())
+                            .unwrap_or_default()
                     ));
                 }
             },
@@ -128,25 +130,25 @@ async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<(), String>
                 complete = true;
             }
             b'Z' if complete => return Ok(()),
-            b'Z' => return Err("the server has sent nothing".to_owned()),
+            b'Z' => return Err("the server sent no data".to_owned()),
             // Beginnings and ends of results, and of the copy.
             b'T' | b'C' | b'H' => {}
             other => return Err(unknown(other)),
         }
         let enough = if complete { 1 } else { PIECE };
         if merger.made() >= enough && into.send(merger.take()).await.is_err() {
-            return Err("nobody reads it any more".to_owned());
+            return Err("the reader closed the backup stream".to_owned());
         }
     }
 }
 
 fn unknown(kind: u8) -> String {
-    format!("the server answers with a message {:?}", char::from(kind))
+    format!("unexpected message type {:?} from the server", char::from(kind))
 }
 
 /// A row of the server's list of tablespaces; `None` for the data directory, and for rows of other results.
 fn tablespace(row: &[u8]) -> Result<Option<(u32, String)>, String> {
-    let odd = || "the server's list of tablespaces cannot be read".to_owned();
+    let odd = || "could not parse the server's tablespace list".to_owned();
     let mut rest = row.get(2..).ok_or_else(odd)?;
     let columns = u16::from_be_bytes([row[0], row[1]]);
     let mut values = Vec::new();
@@ -174,7 +176,7 @@ fn archive_of(names: &[u8]) -> Result<Option<u32>, String> {
     match name.strip_suffix(".tar") {
         Some("base") => Ok(None),
         Some(oid) if oid.parse::<u32>().is_ok() => Ok(oid.parse().ok()),
-        _ => Err(format!("the server sends an archive {name:?}")),
+        _ => Err(format!("unexpected archive {name:?} from the server")),
     }
 }
 
@@ -187,7 +189,8 @@ struct Server {
 
 impl Server {
     async fn connect(socket: &Path, user: &str) -> Result<Server, String> {
-        let failed = |error: std::io::Error| format!("{}: {error}", socket.display());
+        let failed =
+            |error: std::io::Error| format!("could not connect to socket \"{}\": {error}", socket.display());
         let connecting = async {
             let stream = UnixStream::connect(socket).await.map_err(failed)?;
             let mut server = Server {
@@ -212,7 +215,11 @@ impl Server {
                 match server.next().await? {
                     b'R' if server.body == [0; 4] => {}
                     b'R' => {
-                        return Err("the server wants a password of the agent on its own socket".to_owned());
+                        return Err(
+                            "the server requires a password from the agent on its Unix-domain socket; \
+                             check pg_hba.conf"
+                                .to_owned(),
+                        );
                     }
                     b'Z' => return Ok(server),
                     // A key to cancel with, and older minor versions.
@@ -223,7 +230,7 @@ impl Server {
         };
         tokio::time::timeout(CONNECT_WITHIN, connecting)
             .await
-            .unwrap_or_else(|_| Err(format!("nobody answers at {}", socket.display())))
+            .unwrap_or_else(|_| Err(format!("connection to socket \"{}\" timed out", socket.display())))
     }
 
     async fn upload_manifest(&mut self, manifest: &[u8]) -> Result<(), String> {
@@ -258,7 +265,7 @@ impl Server {
 
     /// The kind of the next message; notices and settings are passed over.
     async fn next(&mut self) -> Result<u8, String> {
-        let lost = |error: std::io::Error| format!("the connection to it was lost: {error}");
+        let lost = |error: std::io::Error| format!("lost the connection to the server: {error}");
         loop {
             let kind = self.stream.read_u8().await.map_err(lost)?;
             let length = self.stream.read_u32().await.map_err(lost)?;
@@ -270,7 +277,10 @@ impl Server {
             self.stream.read_exact(&mut self.body).await.map_err(lost)?;
             match kind {
                 b'E' => return Err(said(&self.body)),
-                b'N' => tracing::info!(said = said(&self.body), "the server says of its base backup"),
+                b'N' => tracing::info!(
+                    said = said(&self.body),
+                    "received a server notice during the base backup"
+                ),
                 b'S' => {}
                 other => return Ok(other),
             }

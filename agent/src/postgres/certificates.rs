@@ -19,7 +19,7 @@ const THEIRS: [&str; 3] = ["ssl", "ssl_cert_file", "ssl_key_file"];
 /// The certificate that Debian's packages put into each new server; it proves nothing to anybody.
 const SNAKEOIL: &str = "ssl-cert-snakeoil";
 const WHY: &str =
-    "the cluster's secret gives each server a certificate; set ssl, or ssl_cert_file, to have another";
+    "server certificates are derived from the cluster secret; set ssl or ssl_cert_file to override this";
 
 /// Leaves out what nobody has chosen.
 pub(super) fn without_snakeoil(said: &mut BTreeMap<String, String>) {

@@ -61,9 +61,14 @@ impl Instance {
         for ours in ours {
             let wanted = settings.parameters.get(ours.name);
             if let Some(wanted) = wanted.filter(|wanted| !same_value(&ours.value, wanted)) {
+                // `conf` has a placeholder for the slot budget, not the cluster's value.
+                let kept = match ours.name {
+                    "max_slot_wal_keep_size" => "pgctl manages this setting".to_owned(),
+                    _ => format!("the value stays {:?}", ours.value),
+                };
                 refused.push(format!(
-                    "postgres.parameters: {} = {wanted}: it stays {:?}, because {}",
-                    ours.name, ours.value, ours.why
+                    "postgres.parameters: {} = {wanted}: {kept}, because {}",
+                    ours.name, ours.why
                 ));
             }
         }
@@ -165,7 +170,7 @@ fn refused_rules(
 
 fn run(command: &mut Command, input: &str) -> Result<String, PgError> {
     let failed = |source| PgError::Process {
-        action: "run PostgreSQL's programs to try the access rules".to_owned(),
+        action: "run the PostgreSQL binaries to validate the pg_hba.conf entries".to_owned(),
         source,
     };
     command.env("LC_ALL", "C");

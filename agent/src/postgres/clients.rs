@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-const DOING: &str = "end the clients' sessions";
+const DOING: &str = "terminate client sessions";
 /// How long they may take to end.
 const WITHIN: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(2);
@@ -59,7 +59,7 @@ impl Instance {
                 return Err(PgError::Deadline {
                     doing: DOING,
                     after: WITHIN,
-                    why: format!("{} sessions do not end", clients + unnamed.len()),
+                    why: format!("{} sessions are still running", clients + unnamed.len()),
                 });
             }
             tokio::time::sleep(POLL).await;

@@ -64,7 +64,7 @@ impl Instance {
     fn without_effect(&self) -> Vec<String> {
         let overridden = self.overridden().into_iter().map(|one| {
             format!(
-                "{} = {}: it is {}, because {}",
+                "{} = {}: the value in effect is {}, because {}",
                 one.name,
                 one.user_value,
                 if one.our_value.is_empty() {
@@ -209,11 +209,12 @@ impl Instance {
         let parameters = &self.operators(conf).parameters;
         let main = settings_in(&self.config().data_dir.join("postgresql.conf"));
         let mut text = String::from(
-            "# Written by pgctl-agent; what is changed here is lost. Settings: pgctl config set postgres.NAME=VALUE, or `parameters` in the node's file.\n",
+            "# Written by pgctl-agent. Do not edit: changes are overwritten. Use pgctl config set \
+             postgres.NAME=VALUE, or `parameters` in node.toml.\n",
         );
         section(
             &mut text,
-            "the operator's",
+            "user settings",
             parameters
                 .iter()
                 .filter(|(name, value)| !self.refused().parameter(name, value))
@@ -224,11 +225,11 @@ impl Instance {
             .iter()
             .filter(|(name, _)| !parameters.contains_key(**name) && !main.contains_key(**name))
             .map(|(name, value)| (*name, value));
-        section(&mut text, "log settings where the operator says nothing", silent);
+        section(&mut text, "logging defaults", silent);
         let ours = self.owned_settings(conf);
         section(
             &mut text,
-            "the agent's",
+            "settings managed by the agent",
             ours.iter()
                 .filter(|owned| owned.name != CLIENTS)
                 .map(|owned| (owned.name, &owned.value)),

@@ -70,32 +70,35 @@ impl InstanceConfig {
             if path.to_str().is_none_or(|text| text.contains(['\n', '\r', ','])) {
                 return wrong(
                     name,
-                    "the path holds a comma, a line break or bytes that are no text".to_owned(),
+                    "the path contains a comma, a line break or invalid UTF-8".to_owned(),
                 );
             }
         }
         if self.data_dir.file_name().is_none() {
-            return wrong("data_dir", "it must name a folder below the root".to_owned());
+            return wrong(
+                "data_dir",
+                "the path must name a directory below the root directory".to_owned(),
+            );
         }
         let socket = self.socket_dir.join(format!(".s.PGSQL.{}", self.port));
         if socket.as_os_str().len() > SOCKET_PATH_MAX {
             return wrong(
                 "socket_dir",
                 format!(
-                    "{} is longer than the {SOCKET_PATH_MAX} bytes of a socket's path",
+                    "socket path \"{}\" is too long (maximum {SOCKET_PATH_MAX} bytes)",
                     socket.display()
                 ),
             );
         }
         if self.port == 0 {
-            return wrong("port", "it must be between 1 and 65535".to_owned());
+            return wrong("port", "the port must be between 1 and 65535".to_owned());
         }
         for (name, value) in &self.parameters {
             let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.';
             if name.is_empty() || !name.chars().all(plain) {
                 return wrong(
                     name,
-                    "a parameter's name has letters, digits, `_` and `.` only".to_owned(),
+                    "a parameter name may contain only letters, digits, underscores and periods".to_owned(),
                 );
             }
             if value.contains(['\n', '\r', '\0']) {

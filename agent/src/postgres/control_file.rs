@@ -102,20 +102,20 @@ mod offset {
 }
 
 fn parse(bytes: &[u8]) -> Result<ControlData, Fault> {
-    let short = || Fault::Torn(format!("it is only {} bytes long", bytes.len()));
+    let short = || Fault::Torn(format!("the file is only {} bytes long", bytes.len()));
     let crc_at = match number(bytes, offset::CONTROL_VERSION).ok_or_else(short)? {
         1300 | 1700 => offset::CRC_UNTIL_17,
         1800 => offset::CRC_18,
-        0 => return Err(Fault::Torn("it is empty".to_owned())),
+        0 => return Err(Fault::Torn("the file is empty".to_owned())),
         other => {
             return Err(Fault::Layout(format!(
-                "its layout version {other} is none of PostgreSQL 13 to 18's"
+                "control file version {other} is not that of PostgreSQL 13 to 18"
             )));
         }
     };
     let crc = number(bytes, crc_at).ok_or_else(short)?;
     if crc32c::crc32c(&bytes[..crc_at]) != crc {
-        return Err(Fault::Torn("its checksum does not match its content".to_owned()));
+        return Err(Fault::Torn("incorrect checksum".to_owned()));
     }
     let word = |at: usize| number(bytes, at).ok_or_else(short);
     let lsn = |at: usize| long(bytes, at).map(Lsn).ok_or_else(short);
@@ -123,7 +123,8 @@ fn parse(bytes: &[u8]) -> Result<ControlData, Fault> {
     Ok(ControlData {
         file: ControlFile {
             system_id: SystemId(long(bytes, offset::SYSTEM_ID).ok_or_else(short)?),
-            state: state_of(state).ok_or_else(|| Fault::Layout(format!("its state {state} is unknown")))?,
+            state: state_of(state)
+                .ok_or_else(|| Fault::Layout(format!("unrecognized database cluster state {state}")))?,
             checkpoint: lsn(offset::CHECKPOINT)?,
             redo: lsn(offset::REDO)?,
             timeline: TimelineId(word(offset::TIMELINE)?),
@@ -151,9 +152,7 @@ fn size(size: u32, possible: RangeInclusive<u32>, of: &str) -> Result<u64, Fault
     if size.is_power_of_two() && possible.contains(&size) {
         Ok(u64::from(size))
     } else {
-        Err(Fault::Layout(format!(
-            "its {of} size of {size} bytes is none that PostgreSQL knows"
-        )))
+        Err(Fault::Layout(format!("invalid {of} size of {size} bytes")))
     }
 }
 

@@ -45,8 +45,8 @@ impl Instance {
             Some(newer) => Err(PgError::Unusable {
                 path: copy.to_owned(),
                 why: format!(
-                    "the tablespace in {} was made while files were copied, and they are copied anew: make none until `pgctl upgrade status` \
-                     says following",
+                    "the tablespace in {} was created during the copy, so the copy starts again; do not \
+                     create tablespaces until \"pgctl upgrade status\" shows \"following\"",
                     newer.display()
                 ),
             }),

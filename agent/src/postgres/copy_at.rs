@@ -103,7 +103,7 @@ impl Instance {
     /// # Errors
     /// When the server does not answer.
     pub async fn end_copying(&self) -> Result<(), PgError> {
-        const DOING: &str = "drop the slot of a copy";
+        const DOING: &str = "drop the replication slot used for the copy";
         let session = self.session(&[], STARTS_WITHIN).await?;
         let sql = format!(
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{}' AND NOT active",

@@ -7,7 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// What to say where an operation needs data and there is none.
-pub const NO_DATA: &str = "it holds no database; create one with initdb or copy one from a member first";
+pub const NO_DATA: &str =
+    "the directory is not initialized; run initdb or take a base backup from a member first";
 
 /// The condition of a data directory that no server uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,11 +28,16 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> Condi
     let metadata = match std::fs::metadata(data_dir) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Condition::Absent,
-        Err(error) => return Condition::Unusable(format!("{} cannot be read: {error}", data_dir.display())),
+        Err(error) => {
+            return Condition::Unusable(format!(
+                "could not access directory \"{}\": {error}",
+                data_dir.display()
+            ));
+        }
     };
     let shown = data_dir.display();
     if !metadata.is_dir() {
-        return Condition::Unusable(format!("{shown} is not a folder; move it away"));
+        return Condition::Unusable(format!("\"{shown}\" is not a directory; move it away"));
     }
     match std::fs::read_dir(data_dir) {
         Ok(mut entries) => {
@@ -39,31 +45,34 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> Condi
                 return Condition::Absent;
             }
         }
-        Err(error) => return Condition::Unusable(format!("{shown} cannot be listed: {error}")),
+        Err(error) => return Condition::Unusable(format!("could not read directory \"{shown}\": {error}")),
     }
     let Some(major) = data_version(data_dir) else {
         return Condition::Unusable(format!(
-            "{shown} is not empty and has no PG_VERSION, so it is not a PostgreSQL data directory; \
-             move its content away or set another `data_dir`"
+            "directory \"{shown}\" is not empty and has no PG_VERSION, so it is not a PostgreSQL data \
+             directory; move its contents away or change \"data_dir\""
         ));
     };
     if major != binaries.major() {
         return Condition::Unusable(format!(
-            "{shown} was made by PostgreSQL {major}, but {} is of version {}; set `bin_dir` to the programs of {major}",
+            "directory \"{shown}\" was initialized by PostgreSQL {major}, but the binaries in \"{}\" \
+             are version {}; set \"bin_dir\" to the PostgreSQL {major} binaries",
             binaries.dir().display(),
             binaries.major()
         ));
     }
     if metadata.uid() != account.uid.as_raw() {
         return Condition::Unusable(format!(
-            "{shown} belongs to user id {}, not to \"{name}\", whom the server runs as; run: chown -R {name}: {shown}",
+            "directory \"{shown}\" is owned by user ID {}, but the server runs as \"{name}\"; run: \
+             chown -R {name}: {shown}",
             metadata.uid(),
             name = account.name
         ));
     }
     if metadata.mode() & 0o027 != 0 {
         return Condition::Unusable(format!(
-            "{shown} has mode {:o}, and PostgreSQL refuses one that others may enter; run: chmod 0700 {shown}",
+            "directory \"{shown}\" has mode {:o}, which is too permissive for PostgreSQL; run: chmod \
+             0700 {shown}",
             metadata.mode() & 0o7777
         ));
     }
@@ -73,8 +82,8 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> Condi
     match control_file::read(data_dir) {
         Ok(Some(_)) => Condition::Usable,
         Ok(None) => Condition::Unusable(format!(
-            "{shown} has no control file (global/pg_control), as after an interrupted copy; \
-             move it away, and the node is copied anew"
+            "directory \"{shown}\" has no control file (global/pg_control), possibly after an \
+             interrupted copy; move it away to reinitialize the node"
         )),
         Err(error) => Condition::Unusable(error.to_string()),
     }
@@ -86,7 +95,8 @@ pub fn blocked_way(path: &Path, account: &Account) -> Option<String> {
         let metadata = std::fs::metadata(folder).ok()?;
         (!account.may_enter(&metadata, false)).then(|| {
             format!(
-                "the server's user \"{}\" may not pass through {shown}; run: chmod o+x {shown}",
+                "the server's user \"{}\" has no search permission on directory \"{shown}\"; run: chmod \
+                 o+x {shown}",
                 account.name,
                 shown = folder.display()
             )

@@ -35,7 +35,7 @@ pub fn replace_all(paths: &[PathBuf], content: &str, account: &Account, mode: u3
         file.sync_all().map_err(PgError::file("flush", aside))?;
     }
     for ((_, aside), path) in written.iter().zip(paths) {
-        std::fs::rename(aside, path).map_err(PgError::file("put in place", path))?;
+        std::fs::rename(aside, path).map_err(PgError::file("install", path))?;
     }
     paths.first().map_or(Ok(()), |path| sync_parent(path))
 }
@@ -48,7 +48,7 @@ fn put(path: &Path, content: &[u8], account: &Account, mode: u32, safely: bool) 
     if safely {
         file.sync_all().map_err(PgError::file("flush", &aside))?;
     }
-    std::fs::rename(&aside, path).map_err(PgError::file("put in place", path))?;
+    std::fs::rename(&aside, path).map_err(PgError::file("install", path))?;
     if safely {
         sync_parent(path)?;
     }
@@ -89,7 +89,7 @@ pub fn sync_parent(path: &Path) -> Result<(), PgError> {
         return Ok(());
     };
     let sync = || File::open(parent)?.sync_all();
-    sync().map_err(PgError::file("flush the folder", parent))
+    sync().map_err(PgError::file("fsync directory", parent))
 }
 
 /// Removes a file; that it is not there is fine.

@@ -35,8 +35,9 @@ impl Instance {
             return Err(PgError::Unusable {
                 path: data_dir.clone(),
                 why: format!(
-                    "it has no postgresql.conf. Debian's packages keep it in {FOLDER}/VERSION/NAME, and none there names this \
-                     data directory: copy postgresql.conf, pg_hba.conf and pg_ident.conf from where they are into it"
+                    "postgresql.conf is missing, and no Debian configuration in {FOLDER}/VERSION/NAME \
+                     refers to this data directory; copy postgresql.conf, pg_hba.conf and pg_ident.conf \
+                     into the data directory"
                 ),
             });
         };
@@ -49,7 +50,7 @@ impl Instance {
             }
         }
         durable_file::replace(&main, taken_over(&place, &settings), self.account(), MODE)?;
-        tracing::info!(from = %place.display(), "took the server's configuration over");
+        tracing::info!(from = %place.display(), "imported the server configuration");
         Ok(())
     }
 
@@ -80,8 +81,9 @@ impl Instance {
         }
         let process = self.target().refresh_folder().and_then(find_postmaster)?;
         Some(format!(
-            "a server that pgctl has not started runs on it (process {}: {}): stop it, and keep it from starting with the \
-             machine, as with `systemctl disable --now postgresql`; the agent then starts the server, with the same settings",
+            "a server that pgctl did not start is using the data directory (process {}: {}); stop it \
+             and disable its start at boot, for example with \"systemctl disable --now postgresql\"; \
+             the agent then starts the server with the same settings",
             process.pid,
             process.title()
         ))
@@ -97,7 +99,7 @@ fn taken_over(from: &Path, settings: &BTreeMap<String, String>) -> String {
         .map(|(name, value)| format!("{name} = {}\n", quote_setting(value)))
         .collect();
     format!(
-        "# Taken over from {}, which is not read any more.\n{lines}",
+        "# Imported from {}, which is no longer read.\n{lines}",
         from.display()
     )
 }

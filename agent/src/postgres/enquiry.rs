@@ -71,7 +71,11 @@ impl Instance {
         let told = upstream.row("IDENTIFY_SYSTEM").await.map_err(refused)?;
         let column = |at: usize| told.get(at).cloned().flatten().unwrap_or_default();
         let odd = || Answer::Unreachable {
-            why: format!("its answer was not understood: {told:?}"),
+            why: format!(
+                "invalid response to IDENTIFY_SYSTEM: system identifier \"{}\", timeline \"{}\"",
+                column(0),
+                column(1)
+            ),
         };
         let system_id = SystemId(column(0).parse().map_err(|_| odd())?);
         let timeline = TimelineId(column(1).parse().map_err(|_| odd())?);
@@ -157,7 +161,10 @@ impl Instance {
             "SELECT active, coalesce(wal_status = 'lost', false) FROM pg_replication_slots WHERE slot_name = {}",
             sql_literal(slot)
         );
-        let rows = session.rows("read the slot", &sql, SQL_WITHIN).await.ok()?;
+        let rows = session
+            .rows("read the replication slot", &sql, SQL_WITHIN)
+            .await
+            .ok()?;
         let is = |column: &Option<String>| column.as_deref() == Some("t");
         Some(match rows.first().map(Vec::as_slice) {
             Some([_, lost]) if is(lost) => Slot::Lost,

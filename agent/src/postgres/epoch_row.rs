@@ -7,7 +7,7 @@ use agent_core::ids::Epoch;
 use agent_core::pg::Lsn;
 use std::time::{Duration, Instant};
 
-const DOING: &str = "write the epoch's row";
+const DOING: &str = "write the first commit of the epoch";
 const THERE: &str = "SELECT to_regclass('pgctl.epochs') IS NOT NULL";
 /// Goes before each `CREATE` in our schema, in one query with it. `IF NOT EXISTS` does not see what another session is about to
 /// commit; and a session that waited for a standby here would keep the others waiting.
@@ -41,7 +41,7 @@ impl Instance {
         if session.text(DOING, SAFE, left()).await?.as_deref() != Some("t") {
             return Err(PgError::Sql {
                 doing: DOING,
-                why: "the schema `pgctl` belongs to a role that is no superuser; rename that schema"
+                why: "schema \"pgctl\" is owned by a role that is not a superuser; rename that schema"
                     .to_owned(),
             });
         }

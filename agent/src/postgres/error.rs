@@ -1,6 +1,7 @@
 //! What can go wrong with a server, said so that an operator knows what to do next.
 
 use agent_core::pg::{Lsn, TimelineId};
+use agent_core::units::Span;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,14 +11,15 @@ use std::time::Duration;
 pub enum PgError {
     /// No usable server programs.
     #[error(
-        "no PostgreSQL server programs of version 13 to 18 were found (looked in {looked}); install the server \
-         package or set `bin_dir` to the folder that holds `postgres`"
+        "could not find PostgreSQL binaries (searched {looked}); install the server package or set \
+         \"bin_dir\" to the directory that contains \"postgres\"; versions 13 to 18 are supported"
     )]
     NoBinaries { looked: String },
     /// The programs and the data directory are of different major versions.
     #[error(
-        "the data directory {data_dir} was made by PostgreSQL {data}, but the programs in {bin_dir} are of version \
-         {programs}; install the server package of version {data} or set `bin_dir` to its programs"
+        "data directory \"{data_dir}\" was initialized by PostgreSQL {data}, but the binaries in \
+         \"{bin_dir}\" are version {programs}; install the server package of version {data} or set \
+         \"bin_dir\" to its binaries"
     )]
     WrongVersion {
         data_dir: PathBuf,
@@ -26,13 +28,13 @@ pub enum PgError {
         programs: u32,
     },
     /// A setting of ours has an impossible value.
-    #[error("the setting `{name}` cannot be used: {why}")]
+    #[error("invalid setting \"{name}\": {why}")]
     Setting { name: String, why: String },
     /// The data directory must not be touched as it is.
-    #[error("the data directory {path} cannot be used: {why}")]
+    #[error("cannot use data directory \"{path}\": {why}")]
     Unusable { path: PathBuf, why: String },
     /// The operating system refused a file operation.
-    #[error("could not {action} {path}: {source}; {}", advice(.source, .path))]
+    #[error("could not {action} \"{path}\": {source}; {}", advice(.source, .path))]
     File {
         action: &'static str,
         path: PathBuf,
@@ -40,34 +42,33 @@ pub enum PgError {
     },
     /// The control file is missing, damaged or of an unknown layout.
     #[error(
-        "{path} cannot be read: {why}; if the disk is sound, move this data directory away, and the node is copied anew"
+        "could not read control file \"{path}\": {why}; if the disk is healthy, move the data directory \
+         away to reinitialize the node"
     )]
     ControlFile { path: PathBuf, why: String },
     /// A process could not be started or signalled.
-    #[error(
-        "could not {action}: {source}; check the limits on processes and the user that the agent runs as"
-    )]
+    #[error("could not {action}: {source}; check the process limits and the user that the agent runs as")]
     Process { action: String, source: io::Error },
     /// The server ended while it was being started.
-    #[error("the server did not start: {said}; its log is in {log}")]
+    #[error("could not start the server: {said}; see the log in {log}")]
     StartFailed { said: String, log: PathBuf },
     /// The operation needs a running server.
     #[error("could not {doing}: no server is running on this data directory; start it first")]
     NotRunning { doing: &'static str },
     /// The operation needs a stopped server.
-    #[error("could not {doing}: process {pid} still serves this data directory; stop it first")]
+    #[error("could not {doing}: process {pid} is still using this data directory; stop it first")]
     StillRunning { doing: &'static str, pid: i32 },
     /// No session could be opened. `answered`: it was the server that refused.
     #[error("could not connect to the server at {to}: {why}")]
     Connect { to: String, why: String, answered: bool },
     /// The server takes no sessions yet, or no longer.
-    #[error("the server at {to} takes no connections now ({why}); try again when it is up")]
+    #[error("the server at {to} is not accepting connections ({why}); try again when it is ready")]
     NotReady { to: String, why: String },
     /// The server refused a statement.
-    #[error("could not {doing}: the server answered: {why}")]
+    #[error("could not {doing}: {why}")]
     Sql { doing: &'static str, why: String },
     /// There was no answer in time.
-    #[error("could not {doing} within {after:?}: {why}")]
+    #[error("could not {doing} within {}: {why}", span(.after))]
     Deadline {
         doing: &'static str,
         after: Duration,
@@ -91,8 +92,8 @@ pub enum PgError {
     DamagedWal { replayed: Lsn, expected: Lsn },
     /// The commit is in the local WAL, but the synchronous standbys did not acknowledge it.
     #[error(
-        "the commit was not acknowledged by the synchronous standbys ({why}); it may not survive a failover, so \
-         the server must stay closed to clients until a row is acknowledged"
+        "the commit was not acknowledged by the synchronous standbys ({why}); it may not survive a \
+         failover, so the server must not accept writes until a commit is acknowledged"
     )]
     NotAcknowledged { why: String },
     /// One of PostgreSQL's programs failed.
@@ -106,15 +107,15 @@ pub enum PgError {
     },
     /// A role with one of our names exists and has rights that it must not have.
     #[error(
-        "the role \"{role}\" is a superuser, and its password would be known to every node; choose another name, \
-         or run ALTER ROLE \"{role}\" NOSUPERUSER"
+        "role \"{role}\" is a superuser, and its password would be known to every node; choose another \
+         name, or run ALTER ROLE \"{role}\" NOSUPERUSER"
     )]
     RoleIsSuperuser { role: String },
     /// The data directory has no history in common with the server that it is to follow.
-    #[error("{path} has no timeline in common with its source: it can only be copied anew")]
+    #[error("data directory \"{path}\" has no timeline in common with its source and must be reinitialized")]
     Unrelated { path: PathBuf },
     /// Another job is at work on the data directory.
-    #[error("could not {doing}: {job} is still at work on this data directory; wait for it to end")]
+    #[error("could not {doing}: {job} is in progress on this data directory; wait for it to finish")]
     Busy { doing: &'static str, job: String },
 }
 
@@ -137,6 +138,10 @@ impl PgError {
     }
 }
 
+fn span(duration: &Duration) -> Span {
+    Span(*duration)
+}
+
 fn advice(error: &io::Error, path: &Path) -> String {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -144,15 +149,15 @@ fn advice(error: &io::Error, path: &Path) -> String {
         }
         io::ErrorKind::PermissionDenied => {
             format!(
-                "check who owns it and every folder above it (`namei -l {}`)",
+                "check the ownership of the path and its parent directories (namei -l {})",
                 path.display()
             )
         }
         io::ErrorKind::ResourceBusy | io::ErrorKind::CrossesDevices => {
-            "if it is a mount point, set `data_dir` to a folder below it".to_owned()
+            "if the path is a mount point, set \"data_dir\" to a subdirectory".to_owned()
         }
         io::ErrorKind::ReadOnlyFilesystem => "the file system is mounted read-only: see `dmesg`".to_owned(),
         io::ErrorKind::NotFound => "check the path in the configuration".to_owned(),
-        _ => "see `dmesg` for trouble with the disk".to_owned(),
+        _ => "check dmesg for disk errors".to_owned(),
     }
 }

@@ -7,7 +7,7 @@ use super::enquiry::{Findings, Question};
 use super::look::{Look, upstream_in};
 use super::proc_table::Process;
 use super::{Instance, wal_files};
-use agent_core::not_streaming::{NotStreaming, Replays};
+use agent_core::not_streaming::{Answer, NotStreaming, Replays, Slot};
 use agent_core::pg::{Position, TimelineId};
 use agent_core::view::{Server, Upstream};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -218,7 +218,9 @@ impl Instance {
 
     async fn find_out(self, postmaster: i32, leads: Leads, question: Question) {
         let found = self.enquire(question).await;
-        tracing::info!(upstream = %leads.upstream.host, ?found, "the server does not stream; its upstream was asked why");
+        if let Some(cause) = cause(&found) {
+            tracing::info!(upstream = %leads.upstream.host, found = cause, "the standby is not streaming");
+        }
         let mut watched = self.memory().following().lock();
         watched.asking = false;
         if watched.postmaster == postmaster && watched.leads.as_ref() == Some(&leads) {
@@ -282,6 +284,24 @@ fn replayed_segment(title: &str, timeline: TimelineId, segment_size: u64) -> Opt
         // A server that misses a segment tries its name on each older timeline too, and the last try stays in the title.
         timeline: named.max(timeline),
         lsn,
+    })
+}
+
+/// Describes what prevents streaming, if anything was found.
+fn cause(found: &Findings) -> Option<String> {
+    Some(match found.answer.as_ref()? {
+        Answer::Unreachable { why } => format!("could not connect to the upstream: {why}"),
+        Answer::Refused { why, .. } => format!("the upstream rejected the connection: {why}"),
+        Answer::Foreign { system_id } => format!("the upstream has another system identifier: {system_id}"),
+        Answer::WalRemoved { file, .. } => format!("the upstream has removed WAL segment {file}"),
+        Answer::Unwilling { why, .. } => format!("the upstream could not start streaming: {why}"),
+        Answer::Left { at } => format!("the upstream's timeline history diverged at {at}"),
+        Answer::Streams | Answer::Other => match found.slot {
+            Some(Slot::Missing) => "the replication slot does not exist".to_owned(),
+            Some(Slot::Lost) => "the replication slot was invalidated".to_owned(),
+            _ if found.outdated.is_some() => "the server is running outdated binaries".to_owned(),
+            _ => return None,
+        },
     })
 }
 

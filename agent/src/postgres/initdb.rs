@@ -24,14 +24,14 @@ impl Instance {
     }
 
     async fn initdb_unnoted(&self) -> Result<SystemId, PgError> {
-        let _claim = self.claim("create a database", "initdb")?;
+        let _claim = self.claim("initialize the data directory", "initdb")?;
         self.require_absent()?;
         let mut locales = LOCALES.into_iter();
         loop {
             let Some(locale) = locales.next() else {
                 return Err(PgError::Setting {
                     name: "locale".to_owned(),
-                    why: format!("this machine has none of {}", LOCALES.join(", ")),
+                    why: format!("none of these locales is installed: {}", LOCALES.join(", ")),
                 });
             };
             let place = self.unfinished_place()?;
@@ -64,7 +64,7 @@ impl Instance {
             Condition::Usable | Condition::HalfRewound(_) | Condition::Unusable(_) => {
                 Err(PgError::Unusable {
                     path: self.config().data_dir.clone(),
-                    why: "it is not empty, and what is there is never overwritten; set it aside first"
+                    why: "the directory is not empty and will not be overwritten; move it away first"
                         .to_owned(),
                 })
             }
@@ -97,11 +97,11 @@ impl Instance {
         let data_dir = &self.config().data_dir;
         self.place_wal(place)?;
         let left = self.settle_tablespaces(place)?;
-        std::fs::rename(place, data_dir).map_err(PgError::file("put in place", data_dir))?;
+        std::fs::rename(place, data_dir).map_err(PgError::file("install", data_dir))?;
         durable_file::sync_parent(data_dir)?;
         for folder in left {
             if let Err(error) = std::fs::remove_dir_all(&folder) {
-                tracing::warn!(folder = %folder.display(), %error, "an empty folder is left over; the next copy removes it");
+                tracing::warn!(folder = %folder.display(), %error, "could not remove an empty directory; the next base backup removes it");
             }
         }
         // Whatever was half changed under this name is gone.

@@ -46,19 +46,21 @@ pub struct KillReport {
 pub enum KillFailed {
     /// Some processes outlived the deadline, as one in uninterruptible sleep does.
     #[error(
-        "processes {0:?} did not die in time; take the server for able to write until they are gone, and see \
-         with `ps -o pid,stat,wchan -p` what they wait for"
+        "processes {} did not exit in time; assume that the server can write until they exit, and check \
+         what they are waiting for with \"ps -o pid,stat,wchan -p PID\"", pid_list(.0)
     )]
     Survivors(Vec<i32>),
     /// The kernel did not tell which processes there are.
     #[error(
-        "the table of processes cannot be read: {0}; is /proc mounted, and are there free file descriptors?"
+        "could not read the process table: {0}; check that /proc is mounted and that file descriptors \
+         are available"
     )]
     Unseen(std::io::Error),
     /// None was found, and nobody knows what to look for.
     #[error(
-        "no process of a server was found, but which server ran here is not known: since the machine was started, \
-         this agent has neither started nor found one. The lease has to run out; the next start of the server mends it"
+        "cannot confirm that the server is stopped: no server process was found, but this agent has not \
+         started or adopted a server since boot; the lease must expire instead, and the next server \
+         start clears this condition"
     )]
     Unidentified,
 }
@@ -193,4 +195,9 @@ fn strike(process: &Process) -> Option<OwnedFd> {
     // A process that may not be signalled shows as a survivor.
     let _ = pidfd::signal(&fd, Signal::SIGKILL);
     Some(fd)
+}
+
+/// Formats process IDs for a message.
+pub(super) fn pid_list(pids: &[i32]) -> String {
+    pids.iter().map(i32::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -38,7 +38,7 @@ impl Instance {
         let (instance, conf) = (self.clone(), conf.clone());
         let asking = tokio::task::spawn_blocking(move || instance.put_refused_out_of_force(&conf));
         asking.await.map_err(|error| PgError::Process {
-            action: "ask the server program about the configuration".to_owned(),
+            action: "run postgres to check the configuration".to_owned(),
             source: std::io::Error::other(error),
         })?
     }
@@ -64,12 +64,12 @@ impl Instance {
         if conf.lowers_limits
             && let Err(error) = self.lower_limits(conf).await
         {
-            tracing::warn!(%error, "what was lowered stays as it was");
+            tracing::warn!(%error, "could not apply the lowered settings; the previous values remain in effect");
         }
         let (instance, conf) = (self.clone(), conf.clone());
         let preparing = tokio::task::spawn_blocking(move || instance.prepare_start(&conf).map(|()| conf));
         let conf = preparing.await.map_err(|error| PgError::Process {
-            action: "prepare the start".to_owned(),
+            action: "prepare to start the server".to_owned(),
             source: std::io::Error::other(error),
         })??;
         let pid = self.spawn_server(&conf)?;
@@ -78,7 +78,7 @@ impl Instance {
             let killer = self.killer();
             let _ = tokio::task::spawn_blocking(move || killer.kill(ORPHANS_GONE_WITHIN)).await;
             return Err(PgError::Process {
-                action: "note in the agent's state_dir which server was started".to_owned(),
+                action: "record the started server in the agent's state_dir".to_owned(),
                 source,
             });
         }
@@ -129,9 +129,12 @@ impl Instance {
         let ended = self.killer().kill(ORPHANS_GONE_WITHIN);
         let ended = ended.map_err(|failed| PgError::Unusable {
             path: self.config().data_dir.clone(),
-            why: format!("processes of an earlier server are left and cannot be ended: {failed}"),
+            why: format!("could not kill the remaining processes of a previous server: {failed}"),
         })?;
-        tracing::warn!(processes = ?ended.killed, "ended what was left of an earlier server");
+        tracing::warn!(
+            processes = super::kill::pid_list(&ended.killed),
+            "killed the remaining processes of a previous server"
+        );
         Ok(())
     }
 
@@ -150,7 +153,7 @@ impl Instance {
                 return Err(PgError::Deadline {
                     doing: "start the server",
                     after: LOCKED_WITHIN,
-                    why: format!("process {pid} has not locked its data directory; is the disk hung?"),
+                    why: format!("process {pid} has not locked its data directory; check for a stalled disk"),
                 });
             }
             tokio::time::sleep(POLL).await;
@@ -212,7 +215,7 @@ impl Instance {
                 return Ok(());
             }
             if begun.elapsed() >= deadline {
-                let doing = "wait for the server's exit";
+                let doing = "wait for the server to exit";
                 return Err(PgError::Deadline {
                     doing,
                     after: deadline,
@@ -254,7 +257,8 @@ impl Instance {
             .map(|process| format!("{} ({})", process.pid, process.title()))
             .collect();
         format!(
-            "these processes are in the way: {}; end the sessions, or stop it in immediate mode",
+            "these processes are blocking the shutdown: {}; terminate the sessions, or stop the server \
+             in immediate mode",
             titles.join(", ")
         )
     }

@@ -101,7 +101,7 @@ impl Instance {
         self.record_limits(&data_dir, &said).await?;
         tracing::info!(
             settings = names.join(", "),
-            "lowered on the primary; standbys follow when they restart"
+            "lowered settings on the primary; standbys apply them at their next restart"
         );
         Ok(())
     }

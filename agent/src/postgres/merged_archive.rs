@@ -30,8 +30,8 @@ impl Merger {
     pub(super) fn tablespace(&mut self, oid: u32, location: &str) -> Result<(), String> {
         if !location.starts_with('/') {
             return Err(format!(
-                "the tablespace {oid} lies in the data directory itself ({location}), which servers are made to do for tests \
-                 only; drop it"
+                "tablespace {oid} is an in-place tablespace ({location}), which PostgreSQL supports \
+                 only for testing; drop it"
             ));
         }
         self.out
@@ -81,7 +81,7 @@ impl Merger {
             return Ok(());
         }
         if self.ended {
-            return Err("the server's archive goes on after its end".to_owned());
+            return Err("the server's archive has data after its end marker".to_owned());
         }
         let name = text(&header[..100]);
         // Those to the tablespaces are there already.
@@ -89,7 +89,7 @@ impl Merger {
             return Ok(());
         }
         let bytes = number(&header[124..136])
-            .ok_or_else(|| format!("{name}: the server's archive has no size for it"))?;
+            .ok_or_else(|| format!("file \"{name}\" has no valid size in the server's archive"))?;
         self.left = bytes.next_multiple_of(BLOCK as u64);
         if !self.prefix.is_empty() {
             put_name(&mut header, &format!("{}{name}", self.prefix))?;
@@ -108,7 +108,7 @@ impl Merger {
     pub(super) fn end(&mut self) -> Result<(), String> {
         self.end_archive()?;
         if self.manifest.is_empty() {
-            return Err("the server has sent no manifest".to_owned());
+            return Err("the server sent no backup manifest".to_owned());
         }
         let manifest = std::mem::take(&mut self.manifest);
         self.out
@@ -136,7 +136,7 @@ fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, Str
     put_name(&mut header, name)?;
     if target.len() > NAME_MAX {
         return Err(format!(
-            "the tablespace at {target} cannot be backed up: its path is longer than {NAME_MAX} bytes"
+            "cannot back up the tablespace at \"{target}\": its path is longer than {NAME_MAX} bytes"
         ));
     }
     header[100..108].copy_from_slice(b"0000600\0");
@@ -153,7 +153,7 @@ fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, Str
 
 fn put_name(header: &mut [u8], name: &str) -> Result<(), String> {
     if name.len() > NAME_MAX {
-        return Err(format!("{name} is too long a name for an archive"));
+        return Err(format!("file name \"{name}\" is too long for a tar archive"));
     }
     header[..100].fill(0);
     header[..name.len()].copy_from_slice(name.as_bytes());

@@ -161,7 +161,7 @@ impl Instance {
                 Some(Condition::Usable | Condition::HalfRewound(_)) => Server::Down,
                 Some(Condition::Unusable(why)) => Server::Unusable { why },
                 None => Server::Unresponsive {
-                    why: "the disk of the data directory does not answer".to_owned(),
+                    why: "the disk of the data directory is not responding".to_owned(),
                 },
             },
         };
@@ -258,7 +258,7 @@ impl Instance {
     /// then nobody knows where that ends.
     pub async fn tail_position(&self) -> Result<Position, PgError> {
         let look = self.ask(SERVER_DEADLINE).await?;
-        let doing = "tell how far the standby's WAL reaches";
+        let doing = "determine the standby's WAL position";
         if !look.standby {
             return Err(PgError::Sql {
                 doing,
@@ -270,7 +270,7 @@ impl Instance {
         position.ok_or_else(|| PgError::Deadline {
             doing,
             after: SERVER_DEADLINE,
-            why: "it still reads WAL that was on its disk when it was started; ask again".to_owned(),
+            why: "the standby is still reading the WAL that was on disk at startup; try again".to_owned(),
         })
     }
 
@@ -291,7 +291,7 @@ impl Instance {
     async fn ask_once(&self, deadline: Duration) -> Result<Look, PgError> {
         let begun = Instant::now();
         let kept: Arc<Kept> = self.kept_session(deadline).await?;
-        let doing = "look at the server";
+        let doing = "query the server status";
         let with_pending = self.memory().pending.is_due();
         let left = deadline.saturating_sub(begun.elapsed());
         let row = kept
@@ -300,7 +300,7 @@ impl Instance {
             .await?;
         let look: Look = serde_json::from_str(row.get(0)).map_err(|error| PgError::Sql {
             doing,
-            why: format!("its answer was not understood: {error}"),
+            why: format!("could not parse the response: {error}"),
         })?;
         self.memory().connected.store(kept.postmaster, Ordering::SeqCst);
         self.came_up();
@@ -328,7 +328,7 @@ impl Instance {
             (Err(PgError::NotReady { .. }), _) => Err(Server::Starting),
             (Err(error), _) => Err(self.silent(pid, &error)),
             (Ok(_), Err(error)) => {
-                let why = format!("an open session answers, but no new one can be had: {error}");
+                let why = format!("an existing session responds, but new connections fail: {error}");
                 Err(Server::Unresponsive { why })
             }
         })
@@ -342,7 +342,8 @@ impl Instance {
             PgError::Connect { answered, .. } if never_answered && !is_full(error) => {
                 let denied = answered.then(|| {
                     format!(
-                        "{error}; the agent connects as the superuser \"{}\": say in postgres.superuser if it has another name",
+                        "{error}; the agent connects as superuser \"{}\"; set postgres.superuser if the \
+                         superuser has another name",
                         self.config().superuser
                     )
                 });
@@ -402,7 +403,8 @@ impl Instance {
                 let slot_names = super::logical_slots::slot_names(data_dir);
                 if running {
                     let mark = data_mark::ensure(data_dir, instance.account()).unwrap_or_else(|error| {
-                        tracing::warn!(%error, "the data directory gets no mark of its own, and does not count as in sync");
+                        tracing::warn!(%error, "could not write the identity marker of the data directory; the node does \
+                             not count as in sync");
                         data_mark::read(data_dir)
                     });
                     return DiskLook {
@@ -481,7 +483,7 @@ slot_names,
     async fn interpret(&self, look: Look) -> Server {
         let instance = self.clone();
         let unknown = Server::Unresponsive {
-            why: "the disk of the data directory does not answer".to_owned(),
+            why: "the disk of the data directory is not responding".to_owned(),
         };
         self.on_disk(move || {
             if look.standby {
@@ -527,7 +529,7 @@ slot_names,
             .and_then(timeline_of_walfile)
             .unwrap_or_default();
         let history = self.history(timeline).unwrap_or_else(|error| {
-            tracing::warn!(%timeline, %error, "the history of the primary's timeline cannot be read");
+            tracing::warn!(%timeline, %error, "could not read the primary's timeline history");
             TimelineHistory {
                 timeline,
                 switches: Vec::new(),

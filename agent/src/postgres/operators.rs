@@ -55,14 +55,14 @@ impl Operators {
             .filter(|name| self.parameters.get(*name) != other.parameters.get(*name))
             .map(|name| {
                 format!(
-                    "{name} = {} (in force: {})",
+                    "{name} = {} (in effect: {})",
                     value(self, name),
                     value(other, name)
                 )
             });
         let mut told: Vec<String> = differing.collect();
         if (&self.hba, &self.ident) != (&other.hba, &other.ident) {
-            told.push("other access rules".to_owned());
+            told.push("changed pg_hba.conf or pg_ident.conf entries".to_owned());
         }
         told.join(", ")
     }
@@ -151,7 +151,7 @@ impl Instance {
                 tracing::error!(
                     settings = wanted.unlike(good),
                     why,
-                    "the server did not come up; it is started with the settings that it last came up with"
+                    "could not start the server; retrying with the last working settings"
                 );
                 inner.held = Some((wanted.clone(), why));
             }
@@ -180,7 +180,7 @@ impl Instance {
         // Nobody waits for the disk here; without the file the next agent has nothing to fall back on, as at first.
         std::thread::spawn(move || {
             if let Err(error) = durable::replace(&path, &text) {
-                tracing::warn!(%error, "could not note the settings that the server came up with");
+                tracing::warn!(%error, "could not record the last working settings");
             }
         });
     }
@@ -204,7 +204,7 @@ fn last_words(log: &str) -> String {
     let severe = |line: &&str| ["FATAL:", "PANIC:"].iter().any(|word| line.contains(word));
     let lines = telling_lines(log, usize::MAX);
     let found = lines.iter().copied().find(severe).or(lines.last().copied());
-    let text = found.unwrap_or("it has logged nothing");
+    let text = found.unwrap_or("the server logged nothing");
     let text = text.split_once(":  ").map_or(text, |(_, text)| text);
     text.trim().to_owned()
 }
@@ -231,7 +231,8 @@ mod tests {
         let before = Operators::default();
         assert_eq!(
             merged.unlike(&before),
-            "Work_Mem = 8MB (in force: not set), jit = off (in force: not set), other access rules"
+            "Work_Mem = 8MB (in effect: not set), jit = off (in effect: not set), changed pg_hba.conf or \
+             pg_ident.conf entries"
         );
     }
 

@@ -83,7 +83,10 @@ impl Instance {
         }
         let gone = present.iter().filter(|slot| is_outside(slot) && !slot.active);
         for slot in gone.filter(|slot| !theirs.contains_key(&slot.name) && is_copy(data_dir, &slot.name)) {
-            tracing::info!(slot = slot.name, "the primary has no slot of that name any more");
+            tracing::info!(
+                slot = slot.name,
+                "the replication slot no longer exists on the primary"
+            );
             call(session, "pg_drop_replication_slot", &[&slot.name], "").await?;
         }
         Ok(())
@@ -102,7 +105,8 @@ impl Instance {
             Ok(()) => drop(refused.remove(name)),
             Err(error) if refused.insert(name.to_owned()) => tracing::warn!(
                 slot = name, %error,
-                "this standby has no copy of the primary's slot: its reader would lose its place in a failover"
+                "could not copy the primary's replication slot to this standby; a failover would lose \
+                 the slot position"
             ),
             Err(_) => {}
         }

@@ -59,11 +59,12 @@ pub const CLIENTS: &str = "pgctl.clients";
 /// Has no effect on the server. Another site reads it to learn whether this cluster can promote a node automatically.
 pub const STANDBY_CLUSTER: &str = "pgctl.standby_cluster";
 
-const IDENTITY: &str = "the agents find the server by it";
-const ROOM: &str = "members, backups and rewinds need room for their connections";
-const PRIMARY_HAD: &str = "a standby does not start with less than the primary had; pgctl restart --pending lowers it on the primary first";
-const ARCHIVE: &str = "the agent archives into the repositories that were configured";
-const FOLLOWS_NOBODY: &str = "a server that follows nobody asks no archive";
+const IDENTITY: &str = "the agents use it to locate the server";
+const ROOM: &str = "standbys, backups and pg_rewind need enough connections and slots";
+const PRIMARY_HAD: &str = "a standby cannot start with a lower value than the primary's; \"pgctl restart --pending\" lowers \
+     it on the primary first";
+const ARCHIVE: &str = "the agent archives WAL to the configured repositories";
+const FOLLOWS_NOBODY: &str = "a server without an upstream must not restore WAL from the archive";
 const FAST_LOSS: &str = "a lost connection must be noticed within seconds";
 
 /// The value of [`CLIENTS`].
@@ -101,22 +102,22 @@ pub fn owned(
     own(
         "hba_file",
         in_data("pg_hba.conf"),
-        "the agents keep their access rules there",
+        "the agent manages entries in that file",
     );
     own(
         "ident_file",
         in_data("pg_ident.conf"),
-        "the agents keep their access rules there",
+        "the agent manages entries in that file",
     );
     own(
         CLIENTS,
         text(clients(conf)),
-        "it tells which access rules are in force",
+        "the agent uses it to track which pg_hba.conf entries are in effect",
     );
     own(
         STANDBY_CLUSTER,
         on_off(conf.standby_cluster),
-        "another site reads it before it is promoted",
+        "another site checks it before promotion",
     );
     own(
         "password_encryption",
@@ -129,11 +130,15 @@ pub fn owned(
     } else {
         "replica"
     };
-    own("wal_level", text(wal_level), "standbys cannot follow with less");
+    own(
+        "wal_level",
+        text(wal_level),
+        "replication requires at least this level",
+    );
     own(
         "hot_standby",
         text("on"),
-        "the agent asks the standby where it is",
+        "the agent queries the standby's WAL position",
     );
     let commit = if user("synchronous_commit").as_deref() == Some("remote_apply") {
         "remote_apply"
@@ -143,23 +148,23 @@ pub fn owned(
     own(
         "synchronous_commit",
         text(commit),
-        "a commit acknowledged with less can be lost in a failover",
+        "a commit acknowledged at a lower level can be lost in a failover",
     );
     own(
         "full_page_writes",
         text("on"),
-        "a rewind, and a backup of a standby, fail without it",
+        "pg_rewind and backups from a standby require it",
     );
     own(
         "fsync",
         text("on"),
-        "what a standby has received would count as safe, and be gone after a power failure",
+        "a standby could otherwise lose acknowledged WAL in a power failure",
     );
     if control.is_some_and(|control| !control.file.checksums) {
         own(
             "wal_log_hints",
             text("on"),
-            "a rewind needs it where there are no data checksums",
+            "pg_rewind requires it when data checksums are disabled",
         );
     }
     let senders = control
@@ -200,13 +205,13 @@ pub fn owned(
     own(
         "wal_keep_size",
         format!("{keep}MB"),
-        "a rewind needs the WAL back to the last common checkpoint",
+        "pg_rewind needs the WAL back to the last common checkpoint",
     );
     let budget = conf.slot_budget_bytes.div_ceil(1 << 20);
     own(
         "max_slot_wal_keep_size",
         format!("{budget}MB"),
-        "a slot must not fill the disk",
+        "a slot must not fill the disk; set slot_budget_bytes instead",
     );
     own("wal_sender_timeout", text("3s"), FAST_LOSS);
     own("wal_receiver_timeout", text("3s"), FAST_LOSS);
@@ -217,7 +222,7 @@ pub fn owned(
     own(
         "wal_retrieve_retry_interval",
         text("100ms"),
-        "the default of 5 s is added to one failover in four",
+        "the default would delay one failover in four by 5 s",
     );
     if major >= 14 {
         own(
@@ -230,7 +235,7 @@ pub fn owned(
         own(
             "recovery_min_apply_delay",
             format!("{}ms", conf.apply_delay_ms),
-            "the tag delay says so",
+            "the member tag \"delay\" sets it",
         );
     }
     own(
@@ -241,7 +246,7 @@ pub fn owned(
     own(
         "restart_after_crash",
         on_off(conf.restart_after_crash),
-        "the cluster decides who serves after a crash",
+        "the cluster chooses the primary after a crash",
     );
     if user("sync_replication_slots").is_some_and(|value| same_value("on", &value)) {
         let Owned { name, value, why } = needed_by_logical_slots();
@@ -259,7 +264,7 @@ pub fn owned(
         own(
             "archive_mode",
             text("always"),
-            "a standby archives what a lost primary had not archived yet",
+            "a standby archives the WAL that a failed primary had not archived yet",
         );
         own("archive_command", commands.push.clone(), ARCHIVE);
         if major >= 15 {
@@ -269,14 +274,14 @@ pub fn owned(
             own(
                 "summarize_wal",
                 text("on"),
-                "incremental backups are made from the summaries of any member",
+                "incremental backups need WAL summaries on every member",
             );
         }
         if user("archive_timeout").is_none() {
             own(
                 "archive_timeout",
                 text("60s"),
-                "what was committed must be archived within a bounded time",
+                "committed transactions must be archived within a bounded time",
             );
         }
         if major >= RELOADS_RESTORE_COMMAND {
@@ -289,7 +294,8 @@ pub fn owned(
                     (None, Some(_)) => commands.follow.clone(),
                     (None, None) => String::new(),
                 },
-                "a standby whose WAL is gone on the primary fetches it, and one that follows nobody must not",
+                "a standby must fetch WAL that the primary has removed, and a server without an \
+                 upstream must not",
             );
         }
     } else if major >= RELOADS_RESTORE_COMMAND && conf.upstream.is_none() && conf.recovery.is_none() {
@@ -300,23 +306,24 @@ pub fn owned(
     own(
         "primary_conninfo",
         primary_conninfo(config, conf, credentials, major),
-        "the cluster decides whom to follow",
+        "the cluster chooses each standby's upstream",
     );
     own(
         "primary_slot_name",
         conf.slot.clone().unwrap_or_default(),
-        "the cluster decides whom to follow",
+        "the cluster chooses each standby's upstream",
     );
     own(
         "synchronous_standby_names",
         conf.synchronous_standby_names.clone(),
-        "the cluster records this set before it is in force",
+        "the cluster records the synchronous set before it takes effect",
     );
     if major >= KEEPS_LOGICAL_SLOTS {
         own(
             "synchronized_standby_slots",
             conf.synchronous_slots.join(", "),
-            "whoever reads changes of rows must not have some that a failover loses: it would miss others afterwards",
+            "logical replication consumers must not receive changes that a failover can lose, or they \
+             would miss later changes",
         );
     }
     all
@@ -327,7 +334,7 @@ pub fn needed_by_logical_slots() -> Owned {
     Owned {
         name: "hot_standby_feedback",
         value: "on".to_owned(),
-        why: "copies of logical slots need it",
+        why: "logical replication slot synchronization requires it",
     }
 }
 

@@ -11,7 +11,7 @@ use agent_core::pg::ControlState;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const DOING: &str = "look how the databases sort and encode";
+const DOING: &str = "read the locales and encodings of the databases";
 const WITHIN: Duration = Duration::from_secs(10);
 /// How long a server that has shut down may take to be gone.
 const ENDED_WITHIN: Duration = Duration::from_secs(30);
@@ -132,7 +132,7 @@ impl Instance {
             rename(&place, &empty)
         });
         placing.await.map_err(|error| PgError::Process {
-            action: "give the new data directory's WAL its place".to_owned(),
+            action: "set up the WAL directory of the new data directory".to_owned(),
             source: std::io::Error::other(error),
         })?
     }
@@ -222,7 +222,7 @@ impl Instance {
         if state != ControlState::ShutDown {
             return Err(PgError::Unusable {
                 path: self.config().data_dir.clone(),
-                why: "the server was not shut down cleanly: it has to be started once more".to_owned(),
+                why: "the server was not shut down cleanly and must be started again first".to_owned(),
             });
         }
         let place = successor.at_work();
@@ -286,7 +286,7 @@ impl Instance {
             instance.remove_tablespaces_of_copy()
         });
         clearing.await.map_err(|error| PgError::Process {
-            action: "remove what is left of an upgrade".to_owned(),
+            action: "remove leftover upgrade files".to_owned(),
             source: std::io::Error::other(error),
         })?
     }
@@ -300,11 +300,11 @@ impl Instance {
         self.remove_tablespaces_of(&successor.data_dir, successor.major)?;
         if self.config().data_dir.join(SHARED).exists() {
             let why = format!(
-                "PostgreSQL {} has written to its files, which pg_upgrade had linked or moved",
+                "PostgreSQL {} has modified files that pg_upgrade linked or moved from this data directory",
                 successor.major
             );
             let place = self.set_data_aside(&why)?;
-            tracing::info!(place = %place.display(), why, "the old data directory is set aside, and this node is copied anew");
+            tracing::info!(place = %place.display(), why, "the old data directory was set aside; this node will be reinitialized");
         }
         Ok(())
     }
@@ -323,10 +323,11 @@ impl Instance {
                 }
                 self.keep_tablespaces_of(successor.major, &format!(".{MOVED}"))?;
                 let why = format!(
-                    "pg_upgrade --swap did not come to its end: what it has moved is in {MOVED}, and in tablespaces in folders that end in that"
+                    "pg_upgrade --swap did not finish; the moved files are in {MOVED}, and in \
+                     tablespace directories with that suffix"
                 );
                 let place = self.set_data_aside(&why)?;
-                tracing::warn!(place = %place.display(), why, "the old data directory is set aside; a standby takes over");
+                tracing::warn!(place = %place.display(), why, "the old data directory was set aside; a standby will take over");
                 return Ok(());
             }
             true => rename(&aside, &control)?,
@@ -409,9 +410,10 @@ impl Instance {
                 status,
                 advice: match said.contains(NOT_ON_THIS_DISK) {
                     true => {
-                        "the file system cannot do that: pgctl upgrade abort, and start with --pg-upgrade=copy"
+                        "the file system does not support this transfer mode; run \"pgctl upgrade \
+                         abort\", then start again with --pg-upgrade=copy"
                     }
-                    false => "mend what it names on the old version; nothing was changed",
+                    false => "fix the reported problem in the old cluster; nothing was changed",
                 },
                 said: format!("{said}{}", lists(place)),
                 log,

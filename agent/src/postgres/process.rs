@@ -144,10 +144,10 @@ impl ServerProcess {
         if !postmaster.is_stopping() {
             let how = match status {
                 Some(WaitStatus::Exited(_, code)) => {
-                    format!("the server ended by itself with exit status {code}")
+                    format!("the server exited unexpectedly with exit status {code}")
                 }
-                Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was ended by {signal}"),
-                _ => "the server ended without having been told to".to_owned(),
+                Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was terminated by {signal}"),
+                _ => "the server exited unexpectedly".to_owned(),
             };
             *self.last_end.lock().unwrap_or_else(PoisonError::into_inner) = Some(how);
             let lasted = postmaster
@@ -189,14 +189,14 @@ impl Instance {
         match taken {
             Ok(true) => {
                 if let Err(error) = self.prepare_socket_dir() {
-                    tracing::warn!(%error, "the running server cannot remove its sockets when it ends");
+                    tracing::warn!(%error, "the running server will not be able to remove its socket files at exit");
                 }
                 self.keep_noting(process.pid).await;
                 Some(process.pid)
             }
             Ok(false) => None,
             Err(error) => {
-                tracing::error!(pid = process.pid, %error, "cannot watch the running server; its death will go unnoticed");
+                tracing::error!(pid = process.pid, %error, "could not monitor the running server; its exit will not be detected");
                 None
             }
         }
@@ -223,7 +223,7 @@ impl Instance {
         };
         tracing::error!(
             pid, %error,
-            "could not note in the agent's state_dir which server runs; it is tried again: free space there"
+            "could not record the running server in the agent's state_dir, retrying; free disk space there"
         );
         let instance = self.clone();
         tokio::spawn(async move {
@@ -271,16 +271,20 @@ impl Instance {
         }
         command.stdin(Stdio::null()).stdout(clone()?).stderr(clone()?);
         let child = command.spawn().map_err(|source| PgError::Process {
-            action: "start the server program".to_owned(),
+            action: "start postgres".to_owned(),
             source,
         })?;
         let pid = child.id().cast_signed();
-        tracing::info!(pid, upstream = ?conf.upstream, "started the server program");
+        let upstream = conf
+            .upstream
+            .as_ref()
+            .map(|to| format!("{}:{}", to.host, to.port));
+        tracing::info!(pid, upstream = upstream.as_deref(), "started PostgreSQL");
         // It is our child and not reaped yet, so the id cannot belong to anybody else.
         self.process()
             .take(pid, Some(Instant::now()), || true)
             .map_err(|source| PgError::Process {
-                action: "watch the server process".to_owned(),
+                action: "monitor the server process".to_owned(),
                 source,
             })?;
         Ok(pid)
@@ -299,7 +303,7 @@ impl Instance {
             // A dead process does not stop PostgreSQL, and its file tells it which shared memory to look for.
             let in_the_way = Process::read(file.pid).is_some();
             if in_the_way && file.data_dir.as_deref().and_then(FolderId::of) == FolderId::of(data_dir) {
-                tracing::warn!(path = %path.display(), pid = file.pid, "removed a stale lock file");
+                tracing::info!(path = %path.display(), pid = file.pid, "removed a stale lock file");
                 super::durable_file::remove(&path)?;
             }
         }

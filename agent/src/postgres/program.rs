@@ -181,7 +181,8 @@ fn trim_front(output: &mut String) {
     }
 }
 
-const GONE: &str = "the WAL back to the fork is gone here, and the node is copied anew";
+const GONE: &str =
+    "the WAL back to the point of divergence is no longer available, so the node will be reinitialized";
 
 /// What to do about the usual causes, by what the programs say in the C locale.
 fn advice(output: &str) -> &'static str {
@@ -192,11 +193,13 @@ fn advice(output: &str) -> &'static str {
         ),
         (
             "password authentication failed",
-            "the role's password differs on the source: have the primary set its roles",
+            "the role has a different password on the source server; check that the primary's agent has \
+             updated its roles",
         ),
         (
             "no pg_hba.conf entry",
-            "the source's pg_hba.conf lacks the agents' block: is an agent in charge there?",
+            "pg_hba.conf on the source server lacks the pgctl-agent block; check that an agent manages \
+             that server",
         ),
         (
             "Connection refused",
@@ -206,14 +209,15 @@ fn advice(output: &str) -> &'static str {
         ("timeout expired", "check the network to the source"),
         (
             "Permission denied",
-            "the server's user must be able to read every file of a data directory, of the source's, too: change the owner of the one \
-             that is named, or move it away, and check every folder on the way",
+            "the server's user must be able to read every file in the local and source data \
+             directories; change the owner of the reported file or move it away, and check its parent \
+             directories",
         ),
         ("could not open file", GONE),
         ("could not find previous WAL record", GONE),
     ];
     let known = causes.iter().find(|(sign, _)| output.contains(sign));
-    known.map_or("see what it said", |(_, advice)| advice)
+    known.map_or("check the program's output", |(_, advice)| advice)
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ impl Instance {
             .stderr(Stdio::piped());
         let mut command = tokio::process::Command::from(command);
         let mut child = command.kill_on_drop(true).spawn().map_err(process("start"))?;
-        let no_pipe = || std::io::Error::other("it has no pipe");
+        let no_pipe = || std::io::Error::other("the output pipe is missing");
         let output = child
             .stdout
             .take()
@@ -95,7 +95,7 @@ impl<K: Send> ArchiveStream for ProgramCopy<K> {
         Box::pin(async move {
             let mut piece = Vec::with_capacity(PIECE);
             let read = self.output.read_buf(&mut piece).await;
-            if read.map_err(|error| format!("pg_basebackup cannot be read from: {error}"))? > 0 {
+            if read.map_err(|error| format!("could not read from pg_basebackup: {error}"))? > 0 {
                 return Ok(Some(piece));
             }
             let status = self.child.wait().await.map_err(|error| error.to_string())?;
@@ -103,7 +103,7 @@ impl<K: Send> ArchiveStream for ProgramCopy<K> {
                 return Ok(None);
             }
             let said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-            Err(format!("pg_basebackup: {status}: {}", said.join(" | ")))
+            Err(format!("pg_basebackup failed ({status}): {}", said.join(" | ")))
         })
     }
 }

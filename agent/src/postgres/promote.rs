@@ -30,9 +30,7 @@ impl Instance {
             let left = deadline.saturating_sub(begun.elapsed()).min(SQL_WITHIN);
             let why = match self.in_recovery(left).await {
                 Ok(false) => return self.promoted(reserved).await,
-                Ok(true) => {
-                    "it is still in recovery; WAL to replay, or a paused replay, delays it".to_owned()
-                }
+                Ok(true) => "the server is still in recovery; replay is unfinished or paused".to_owned(),
                 Err(error) if self.process().pid() != Some(postmaster) => return Err(error),
                 Err(error) => error.to_string(),
             };
@@ -98,7 +96,7 @@ impl Instance {
         if wal_files::history_path(data_dir, reserved).exists() {
             return refuse(
                 reserved,
-                "pg_wal already holds a history of that number; reserve a higher one",
+                "pg_wal already contains a history file for that timeline; reserve a higher one",
             );
         }
         let skipped = (own.0 + 1..reserved.0).map(TimelineId);
@@ -110,7 +108,7 @@ impl Instance {
         let answer = kept
             .session
             .text(
-                "ask whether it is in recovery",
+                "check whether the server is in recovery",
                 "SELECT pg_is_in_recovery()",
                 deadline,
             )
@@ -132,7 +130,7 @@ impl Instance {
             .and_then(look::timeline_of_walfile)
             .unwrap_or_default();
         if found != reserved {
-            let why = "the server has left recovery on it all the same".to_owned();
+            let why = "the server has already left recovery on that timeline".to_owned();
             return Err(PgError::Timeline { reserved, found, why });
         }
         Ok(Position {
@@ -148,7 +146,7 @@ impl Instance {
     pub async fn checkpoint(&self) -> Result<(), PgError> {
         let session = self.session(&[], SQL_WITHIN).await?;
         session
-            .execute("write a checkpoint", "CHECKPOINT", Duration::from_secs(600))
+            .execute("perform a checkpoint", "CHECKPOINT", Duration::from_secs(600))
             .await
     }
 

@@ -9,7 +9,7 @@ use super::{Instance, PgError};
 use agent_core::vitals::Connections;
 use std::time::Duration;
 
-const DOING: &str = "check whether the server answers";
+const DOING: &str = "check whether the server responds";
 /// Sessions of clients, and how many they may have. `pg_stat_activity` is in shared memory: nothing is locked.
 const CONNECTIONS: &str = "SELECT (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'), \
     current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int \
@@ -143,7 +143,7 @@ impl Instance {
             Err(_) => Err(PgError::Deadline {
                 doing: DOING,
                 after: deadline,
-                why: "a new session was not served".to_owned(),
+                why: "the server did not respond to a new connection".to_owned(),
             }),
         };
         self.beat_of(pid, result)

@@ -123,7 +123,10 @@ impl Instance {
                 let mut parameters = parameters.iter();
                 let Some((name, value)) = parameters.find(|(name, _)| name.eq_ignore_ascii_case(setting))
                 else {
-                    tracing::error!(why = complaint.why, "the server refuses a setting of the agent's");
+                    tracing::error!(
+                        why = complaint.why,
+                        "PostgreSQL rejected a setting managed by the agent"
+                    );
                     return Ok(false);
                 };
                 let postgres = self.binaries().program("postgres");
@@ -132,14 +135,14 @@ impl Instance {
                 tracing::error!(
                     setting = name,
                     why,
-                    "PostgreSQL refuses a setting of postgres.parameters"
+                    "PostgreSQL rejected a setting in postgres.parameters"
                 );
                 let refused = (value.clone(), why);
                 let before = self.refused().lock().parameters.insert(name.clone(), refused);
                 Ok(before.is_none_or(|(before, _)| before != *value))
             }
             (_, None) => {
-                tracing::error!(why = complaint.why, "the server refuses its configuration");
+                tracing::error!(why = complaint.why, "PostgreSQL rejected its configuration");
                 Ok(false)
             }
         }
@@ -179,7 +182,7 @@ impl Instance {
             line = shown,
             file = %file.display(),
             why,
-            "PostgreSQL refuses a line of its configuration; it is a comment now"
+            "commented out a configuration line that PostgreSQL rejected"
         );
         self.refused().lock().lines.push(told);
         Ok(())
@@ -203,7 +206,7 @@ impl Instance {
             .map(|line| String::from_utf8_lossy(line).into_owned());
         match line.filter(|line| self.last_operators().hba.contains(line)) {
             Some(line) if number <= hba::lines_of_block(&content) => {
-                tracing::error!(line, why, "PostgreSQL refuses a line of postgres.hba");
+                tracing::error!(line, why, "PostgreSQL rejected an entry in postgres.hba");
                 self.refused().lock().rules.insert(line, why.to_owned());
                 Ok(())
             }
@@ -253,7 +256,7 @@ pub(super) fn said_of(mut command: Command) -> Result<String, PgError> {
         .env("LC_ALL", "C")
         .stdin(Stdio::null());
     let output = command.output().map_err(|source| PgError::Process {
-        action: "ask the server program about the configuration".to_owned(),
+        action: "run postgres to check the configuration".to_owned(),
         source,
     })?;
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())

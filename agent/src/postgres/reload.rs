@@ -58,13 +58,13 @@ impl Instance {
         if !changed && known.as_ref().is_some_and(|known| known.conf == *conf) {
             return Ok(false);
         }
-        tracing::debug!(after = ?begun.elapsed(), "the server's new configuration is written");
+        tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
         let (flushed, in_force) = tokio::join!(
             self.off_thread(|instance| instance.flush_configuration()),
             self.put_into_force(conf, &postmaster, changed, known)
         );
         in_force?;
-        tracing::debug!(after = ?begun.elapsed(), "the server has a new configuration");
+        tracing::debug!(after = ?begun.elapsed(), "applied the new server configuration");
         flushed.map(|()| changed)
     }
 
@@ -142,7 +142,7 @@ impl Instance {
                 }
             }
             if begun.elapsed() >= IN_FORCE_WITHIN {
-                let doing = "put the new configuration into force";
+                let doing = "apply the new configuration";
                 return Err(PgError::Deadline {
                     doing,
                     after: IN_FORCE_WITHIN,
@@ -163,7 +163,7 @@ impl Instance {
             names.join(", ")
         );
         let rows = session
-            .rows("read the settings in force", &sql, SQL_WITHIN)
+            .rows("read the current settings", &sql, SQL_WITHIN)
             .await?;
         let found: BTreeMap<String, (String, bool)> = rows
             .into_iter()
@@ -191,11 +191,11 @@ impl Instance {
             tracing::warn!(
                 name = difference.name,
                 value = difference.value,
-                "took back an ALTER SYSTEM of an owned setting"
+                "reverted an ALTER SYSTEM change to a setting managed by the agent"
             );
             let sql = format!("ALTER SYSTEM RESET {}", quote_name(difference.name));
             session
-                .execute("take back an ALTER SYSTEM", &sql, SQL_WITHIN)
+                .execute("revert an ALTER SYSTEM change", &sql, SQL_WITHIN)
                 .await?;
         }
         self.have_it_read()
@@ -247,7 +247,9 @@ impl Instance {
             "SELECT {file}, line_number, error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL \
              ORDER BY line_number"
         );
-        let refused = session.rows("read the access rules", &sql, SQL_WITHIN).await?;
+        let refused = session
+            .rows("read the pg_hba.conf entries", &sql, SQL_WITHIN)
+            .await?;
         if refused.is_empty() {
             return Ok(());
         }
@@ -264,7 +266,7 @@ impl Instance {
             instance.write_configuration(&conf)
         });
         leaving_out.await.map_err(|error| PgError::Process {
-            action: "put the refused access rules out of force".to_owned(),
+            action: "disable the rejected pg_hba.conf entries".to_owned(),
             source: std::io::Error::other(error),
         })??;
         self.have_it_read()
@@ -279,7 +281,7 @@ struct Difference {
 
 impl std::fmt::Display for Difference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} still is '{}'", self.name, self.value)
+        write!(f, "{} is still '{}'", self.name, self.value)
     }
 }
 
@@ -290,7 +292,7 @@ impl std::fmt::Display for Difference {
 /// after the reload was answered by a walsender that has passed that point. One that shows no such sign is ended; its
 /// standby connects again.
 async fn settle_walsenders(session: &Session) -> Result<(), PgError> {
-    let doing = "make the walsenders read the synchronous set";
+    let doing = "apply the synchronous set to the WAL senders";
     let standby = session
         .text(doing, "SELECT pg_is_in_recovery()", SQL_WITHIN)
         .await?;
@@ -337,7 +339,7 @@ async fn settle_walsenders(session: &Session) -> Result<(), PgError> {
             session.rows(doing, &sql, SQL_WITHIN).await?;
         }
         if begun.elapsed() >= IN_FORCE_WITHIN {
-            let why = format!("walsenders {} neither answer nor end", left.join(", "));
+            let why = format!("WAL senders {} neither respond nor exit", left.join(", "));
             return Err(PgError::Deadline {
                 doing,
                 after: IN_FORCE_WITHIN,

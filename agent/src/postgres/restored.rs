@@ -50,7 +50,7 @@ impl Instance {
             .await
             .map_err(|why| PgError::Unusable {
                 path: place.clone(),
-                why: format!("the backup could not be restored: {why}"),
+                why: format!("could not restore the backup: {why}"),
             })?;
         let instance = self.clone();
         let finishing = tokio::task::spawn_blocking(move || {
@@ -63,7 +63,7 @@ impl Instance {
             instance.finish(&place)
         });
         finishing.await.map_err(|error| PgError::Process {
-            action: "put the restored backup in place".to_owned(),
+            action: "move the restored backup into place".to_owned(),
             source: std::io::Error::other(error),
         })?
     }

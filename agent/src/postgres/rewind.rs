@@ -251,7 +251,8 @@ fn copy_durably(from: &Path, to: &Path) -> Result<(), PgError> {
 pub(super) fn unfinished(state_dir: &Path) -> Option<String> {
     let noted = std::fs::read_to_string(state_dir.join(MARK)).ok()?;
     Some(format!(
-        "a rewind of {} was interrupted and has left it half changed; it is set aside, and the node copied anew",
+        "a rewind of {} was interrupted and left the data directory inconsistent; it will be set aside \
+         and the node reinitialized",
         noted.trim()
     ))
 }

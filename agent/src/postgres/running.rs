@@ -32,7 +32,7 @@ impl Instance {
             instance.write_access_rules(&conf)
         });
         writing.await.map_err(|error| PgError::Process {
-            action: "write the access rules of the running server".to_owned(),
+            action: "write pg_hba.conf for the running server".to_owned(),
             source: std::io::Error::other(error),
         })??;
         self.have_it_read()

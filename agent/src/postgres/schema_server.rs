@@ -3,6 +3,7 @@
 use super::session::{Session, said};
 use super::{Instance, PgError};
 use crate::ports::{SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
+use agent_core::units::Span;
 use futures::future::BoxFuture;
 use std::process::Stdio;
 use std::time::Duration;
@@ -112,11 +113,11 @@ impl SchemaServer for Instance {
             let mut command = tokio::process::Command::from(command);
             let done = tokio::time::timeout(DUMP_WITHIN, command.kill_on_drop(true).output())
                 .await
-                .map_err(|_| format!("pg_dump was not done within {DUMP_WITHIN:?}"))?
+                .map_err(|_| format!("pg_dump did not finish within {}", Span(DUMP_WITHIN)))?
                 .map_err(|error| format!("could not start {}: {error}", path.display()))?;
             if !done.status.success() {
                 let said = String::from_utf8_lossy(&done.stderr);
-                return Err(format!("pg_dump: {}: {}", done.status, said.trim()));
+                return Err(format!("pg_dump failed ({}): {}", done.status, said.trim()));
             }
             String::from_utf8(done.stdout).map_err(|error| format!("the dump is not UTF-8: {error}"))
         })

@@ -47,7 +47,7 @@ struct Folder(PathBuf);
 impl Drop for Folder {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(folder = %self.0.display(), %error, "the scratch server's folder was not removed");
+            tracing::warn!(folder = %self.0.display(), %error, "could not remove the scratch server's directory");
         }
     }
 }
@@ -82,7 +82,7 @@ pub(super) async fn start(instance: &Instance) -> Result<Scratch, String> {
     if !made.status.success() {
         let said = String::from_utf8_lossy(&made.stderr);
         return Err(format!(
-            "initdb of the scratch server: {}: {}",
+            "initdb failed for the scratch server ({}): {}",
             made.status,
             said.trim()
         ));
@@ -148,13 +148,17 @@ fn folder(instance: &Instance) -> Result<Folder, String> {
     let name = format!("pgctl-scratch-{}", instance.config().port);
     let path = std::env::temp_dir().join(name);
     if path.symlink_metadata().is_ok() {
-        std::fs::remove_dir_all(&path)
-            .map_err(|error| format!("{} is in the way and cannot be removed: {error}", path.display()))?;
+        std::fs::remove_dir_all(&path).map_err(|error| {
+            format!(
+                "could not remove existing directory \"{}\": {error}",
+                path.display()
+            )
+        })?;
     }
     std::fs::DirBuilder::new()
         .mode(0o700)
         .create(&path)
-        .map_err(|error| format!("could not make {}: {error}", path.display()))?;
+        .map_err(|error| format!("could not create directory \"{}\": {error}", path.display()))?;
     let made = Folder(path);
     instance
         .account()
@@ -187,7 +191,7 @@ impl Scratch {
             match self.connect(SUPERUSER, &[]).await {
                 Ok(_) => return Ok(()),
                 Err(error) if begun.elapsed() > READY_WITHIN => {
-                    return Err(format!("the scratch server did not come up: {error}"));
+                    return Err(format!("could not start the scratch server: {error}"));
                 }
                 Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
             }

@@ -82,7 +82,7 @@ impl Session {
                 });
             }
             Err(_) => {
-                let why = format!("nobody answered at {to}; the server may be hung");
+                let why = format!("no response from {to}; the server may be hung");
                 return Err(PgError::Deadline {
                     doing: "connect",
                     after: deadline,
@@ -212,7 +212,8 @@ impl Session {
             Err(_) => Err(PgError::Deadline {
                 doing,
                 after: deadline,
-                why: "the server did not answer; it may be hung, or wait for a lock or a standby".to_owned(),
+                why: "the server did not respond; it may be hung, or waiting for a lock or a standby"
+                    .to_owned(),
             }),
         }
     }
@@ -376,7 +377,7 @@ impl Instance {
 
     /// The oldest that is no template: that one was renamed, or is the next best.
     async fn find_database(&self, startup: &[&str], deadline: Duration) -> Result<String, PgError> {
-        let doing = "find the database that was called postgres";
+        let doing = "find a database to use instead of \"postgres\"";
         let superuser = &self.config().superuser;
         let session = self
             .session_as(superuser, TEMPLATE, APPLICATION, startup, deadline)
@@ -388,11 +389,11 @@ impl Instance {
             .await?
             .ok_or_else(|| PgError::Sql {
                 doing,
-                why: "it has no database but its templates: CREATE DATABASE postgres".to_owned(),
+                why: "only template databases exist; run CREATE DATABASE postgres".to_owned(),
             })?;
         tracing::warn!(
             database = found,
-            "there is no database postgres to connect to; this one is used"
+            "cannot connect to database \"postgres\"; using another database"
         );
         *self
             .memory()
@@ -436,9 +437,9 @@ impl Instance {
     pub(super) async fn kept_session(&self, deadline: Duration) -> Result<Arc<Kept>, PgError> {
         let begun = Instant::now();
         let late = |_| PgError::Deadline {
-            doing: "get the kept session",
+            doing: "acquire the monitoring session",
             after: deadline,
-            why: "another look at the server still waits for it".to_owned(),
+            why: "another status query is still waiting for the server".to_owned(),
         };
         let mut current = tokio::time::timeout(deadline, self.kept().current.lock())
             .await
@@ -454,7 +455,7 @@ impl Instance {
             .await?;
         let left = deadline.saturating_sub(begun.elapsed());
         let look = session
-            .prepare("look at the server", super::look::LOOK, left)
+            .prepare("query the server status", super::look::LOOK, left)
             .await?;
         let kept = Arc::new(Kept {
             postmaster,

@@ -68,7 +68,7 @@ impl Instance {
                     .join(" "),
             },
             Ok(Err(error)) => format!("could not run psql: {error}"),
-            Err(_) => format!("no answer within {} s", QUERY_TIMEOUT.as_secs()),
+            Err(_) => format!("no response within {} s", QUERY_TIMEOUT.as_secs()),
         };
         RemoteState::Unknown { error }
     }

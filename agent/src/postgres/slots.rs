@@ -14,7 +14,7 @@ pub const SLOT_PREFIX: &str = "pgctl_";
 pub const UPGRADE_SLOTS: &str = "upgrade_";
 /// The longest name that PostgreSQL keeps, bytes.
 const NAME_MAX: usize = 63;
-const DOING: &str = "bring the replication slots in line";
+const DOING: &str = "synchronize the replication slots";
 const WITHIN: Duration = Duration::from_secs(5);
 
 impl Instance {
@@ -115,8 +115,8 @@ impl Instance {
             server.needs_no_rows(slot, at).await
         };
         told.await.map_err(|refusal| PgError::Sql {
-            doing: "release the rows that a slot of a former standby holds",
-            why: format!("{slot}: {refusal:?}"),
+            doing: "clear the xmin of a former standby's replication slot",
+            why: format!("slot \"{slot}\": {refusal}"),
         })
     }
 }

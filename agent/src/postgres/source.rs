@@ -48,7 +48,7 @@ impl Instance {
             let content = session.text(doing, &sql, SQL_WITHIN).await?.unwrap_or_default();
             TimelineHistory::parse(timeline, &content).ok_or_else(|| PgError::Sql {
                 doing,
-                why: "its history file is damaged".to_owned(),
+                why: "the timeline history file is corrupt".to_owned(),
             })?
         };
         Ok(Source { history })
@@ -64,7 +64,7 @@ impl Instance {
         };
         let sql = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE pg_tablespace_location(oid) LIKE '/%'";
         let rows = session
-            .rows("ask the source for its tablespaces", sql, SQL_WITHIN)
+            .rows("list the tablespaces of the source server", sql, SQL_WITHIN)
             .await?;
         Ok(rows.into_iter().flatten().flatten().collect())
     }
@@ -86,7 +86,7 @@ impl Instance {
     async fn check_system(&self, session: &Session, from: &Upstream, ours: SystemId) -> Result<(), PgError> {
         let sql = "SELECT system_identifier FROM pg_control_system()";
         let told = session
-            .text("ask the source which cluster it is of", sql, SQL_WITHIN)
+            .text("read the system identifier of the source server", sql, SQL_WITHIN)
             .await?;
         let theirs = told
             .and_then(|text| text.parse::<i64>().ok())
@@ -98,7 +98,8 @@ impl Instance {
         Err(PgError::Unusable {
             path: self.config().data_dir.clone(),
             why: format!(
-                "it is of the database cluster {ours}, but the server at {}:{} is of {}; check the addresses",
+                "the directory belongs to a different database cluster: its system identifier is \
+                 {ours}, but the server at {}:{} has {}; check the addresses of the members",
                 from.host,
                 from.port,
                 SystemId(theirs)

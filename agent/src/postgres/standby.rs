@@ -27,11 +27,11 @@ impl Instance {
     /// When `conf` has an upstream, the server is no standby, or the receiver does not end within some seconds. The
     /// caller must then not pledge.
     pub async fn cut_upstream(&self, conf: &ServerConf) -> Result<Position, PgError> {
-        let doing = "cut the standby off its upstream";
+        let doing = "disconnect the standby from its upstream";
         if conf.upstream.is_some() {
             return Err(PgError::Setting {
                 name: "primary_conninfo".to_owned(),
-                why: "a server cannot be cut off with a configuration that names an upstream".to_owned(),
+                why: "cannot disconnect a standby with a configuration that specifies an upstream".to_owned(),
             });
         }
         if self.process().pid().is_none() {
@@ -61,7 +61,7 @@ impl Instance {
                 }
             }
             if begun.elapsed() >= DEADLINE {
-                let why = "its walreceiver is still there; it may hang on the disk".to_owned();
+                let why = "the WAL receiver is still running; check for a stalled disk".to_owned();
                 return Err(PgError::Deadline {
                     doing,
                     after: DEADLINE,
@@ -90,7 +90,7 @@ impl Instance {
         while !running().is_empty() {
             if begun.elapsed() >= RESTORE_COMMAND_WITHIN {
                 for process in running() {
-                    tracing::warn!(command = process.title(), "ended a restore_command that hangs");
+                    tracing::warn!(command = process.title(), "killed a hung restore_command");
                     // If it has ended meanwhile, all is well.
                     let _ = kill(Pid::from_raw(process.pid), Signal::SIGKILL);
                 }

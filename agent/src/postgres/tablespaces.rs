@@ -184,8 +184,8 @@ fn settle(place: &Path, incoming: &str, major: u32) -> Result<Vec<PathBuf>, PgEr
 fn occupied(path: &Path) -> PgError {
     PgError::Unusable {
         path: path.to_owned(),
-        why: "it holds the data of another server, or some that were left there, and is never overwritten: move it away, \
-              or give this node's tablespace another place (postgres.tablespace_map)"
+        why: "the tablespace directory contains leftover data or another server's data and is never \
+             overwritten; move it away, or set another location in postgres.tablespace_map"
             .to_owned(),
     }
 }
@@ -213,10 +213,9 @@ impl Instance {
         if home.starts_with(data_dir) || data_dir.starts_with(home) {
             return Err(PgError::Unusable {
                 path: home.clone(),
-                why:
-                    "it and the data directory lie in each other; give this node's tablespace another place \
-                      (postgres.tablespace_map)"
-                        .to_owned(),
+                why: "the tablespace directory and the data directory are nested; set another location \
+                     in postgres.tablespace_map"
+                    .to_owned(),
             });
         }
         if let Some(parent) = home.parent() {

@@ -80,7 +80,7 @@ impl KillTarget {
     /// # Errors
     /// If that cannot be kept on the disk. A later agent would not know this server: it must not become writable.
     pub(super) fn note_server(&self, postmaster: &Process, alone: bool) -> io::Result<()> {
-        let missing = || io::Error::new(io::ErrorKind::NotFound, "the data directory is not there");
+        let missing = || io::Error::new(io::ErrorKind::NotFound, "the data directory does not exist");
         let folder = self.refresh_folder().ok_or_else(missing)?;
         let server = ServerId {
             pid: postmaster.pid,
@@ -116,7 +116,8 @@ impl KillTarget {
         servers.clear();
         drop(known);
         if let Err(error) = self.file.store(&[]) {
-            tracing::warn!(%error, "a server that has ended is still looked for after a restart of the agent");
+            tracing::warn!(%error, "could not clear the record of a stopped server; the agent will search for that server \
+                 after a restart");
         }
     }
 

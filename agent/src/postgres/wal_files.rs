@@ -61,7 +61,7 @@ pub fn history(data_dir: &Path, timeline: TimelineId) -> Result<TimelineHistory,
     let content = std::fs::read_to_string(&path).map_err(PgError::file("read", &path))?;
     TimelineHistory::parse(timeline, &content).ok_or_else(|| PgError::Unusable {
         path,
-        why: "it is no timeline history file; restore it from the archive or from another node".to_owned(),
+        why: "invalid timeline history file; restore it from the archive or from another node".to_owned(),
     })
 }
 

@@ -55,8 +55,8 @@ impl Instance {
         if !folder.is_dir() {
             return Err(PgError::Unusable {
                 path: folder,
-                why: "pg_wal belongs there (postgres.wal_dir, or a link in the data directory before), and the folder is gone: mount \
-                      its disk, or name another folder"
+                why: "the WAL directory (from postgres.wal_dir or a previous pg_wal symbolic link) does \
+                     not exist; mount its volume, or specify another directory"
                     .to_owned(),
             });
         }
@@ -66,7 +66,7 @@ impl Instance {
         std::fs::remove_dir_all(&wal).map_err(PgError::file("remove", &wal))?;
         std::os::unix::fs::symlink(&place, &wal).map_err(PgError::file("link", &wal))?;
         durable_file::sync_parent(&wal)?;
-        tracing::info!(place = %place.display(), "pg_wal has its place");
+        tracing::info!(place = %place.display(), "linked pg_wal to the WAL directory");
         Ok(())
     }
 

@@ -19,11 +19,13 @@ const MESSAGE_MAX: usize = 4 << 20;
 const APPLICATION: &str = "pgctl-enquiry";
 
 /// Why there was no good answer.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Refusal {
     /// Of the server, with its code.
+    #[error("{why} (SQLSTATE {sqlstate})")]
     Answered { sqlstate: String, why: String },
     /// Nobody answered, or in no way that was understood.
+    #[error("{0}")]
     Silent(String),
 }
 
@@ -55,10 +57,12 @@ impl Walsender {
         tls: Option<&Tls>,
         (user, password): (&str, &str),
     ) -> Result<Walsender, Refusal> {
-        let stream = bounded("it does not answer", TcpStream::connect((host, port))).await??;
+        let stream = bounded("the server did not respond", TcpStream::connect((host, port))).await??;
         let stream: Box<dyn Duplex> = match tls {
             None => Box::new(stream),
-            Some(tls) => Box::new(bounded("it does not answer", encrypted(host, tls, stream)).await??),
+            Some(tls) => {
+                Box::new(bounded("the server did not respond", encrypted(host, tls, stream)).await??)
+            }
         };
         let mut server = Walsender {
             stream: BufReader::new(stream),
@@ -105,7 +109,8 @@ impl Walsender {
                 }
                 other => {
                     return Err(Refusal::Silent(format!(
-                        "it wants a login of kind {other}, and the agents' is scram-sha-256"
+                        "the server requested authentication method {other}, but the agent uses \
+                         scram-sha-256"
                     )));
                 }
             }
@@ -123,7 +128,7 @@ impl Walsender {
         loop {
             match self.next().await? {
                 b'D' if row.is_none() => row = values(&self.body),
-                b'Z' => return row.ok_or_else(|| Refusal::Silent(format!("no answer to {command}"))),
+                b'Z' => return row.ok_or_else(|| Refusal::Silent(format!("no response to {command}"))),
                 b'T' | b'D' | b'C' => {}
                 other => return Err(unknown(other)),
             }
@@ -184,13 +189,17 @@ impl Walsender {
     }
 
     async fn send(&mut self, message: &[u8]) -> Result<(), Refusal> {
-        Ok(bounded("it takes no more", self.stream.get_mut().write_all(message)).await??)
+        Ok(bounded(
+            "could not send data to the server",
+            self.stream.get_mut().write_all(message),
+        )
+        .await??)
     }
 
     /// The kind of the next message. Notices are passed over.
     async fn next(&mut self) -> Result<u8, Refusal> {
         loop {
-            let kind = bounded("it has stopped answering", self.read()).await??;
+            let kind = bounded("the server sent no further data", self.read()).await??;
             match kind {
                 b'E' => return Err(refusal(&self.body)),
                 b'N' => {}
@@ -204,7 +213,9 @@ impl Walsender {
         let length = self.stream.read_u32().await?;
         let length = usize::try_from(length).unwrap_or(usize::MAX).saturating_sub(4);
         if length > MESSAGE_MAX {
-            return Err(io::Error::other("it does not speak PostgreSQL's protocol"));
+            return Err(io::Error::other(
+                "the server does not use the PostgreSQL protocol",
+            ));
         }
         self.body.resize(length, 0);
         self.stream.read_exact(&mut self.body).await?;
@@ -219,7 +230,7 @@ async fn encrypted(host: &str, tls: &Tls, mut stream: TcpStream) -> io::Result<i
     stream.write_all(&request).await?;
     match stream.read_u8().await? {
         b'S' => tls.begin(host, stream).await,
-        _ => Err(io::Error::other("it speaks no TLS")),
+        _ => Err(io::Error::other("the server does not support TLS")),
     }
 }
 
@@ -229,7 +240,10 @@ async fn bounded<T>(why: &str, step: impl Future<Output = T>) -> Result<T, Refus
 }
 
 fn unknown(kind: u8) -> Refusal {
-    Refusal::Silent(format!("it answers with a message {:?}", char::from(kind)))
+    Refusal::Silent(format!(
+        "unexpected message type {:?} from the server",
+        char::from(kind)
+    ))
 }
 
 /// The columns of a row; `None` if it is cut off.

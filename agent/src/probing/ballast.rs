@@ -26,17 +26,21 @@ pub(super) fn wanted(setting: u64, room: Room) -> u64 {
     setting.min(room.total / PART) / 4096 * 4096
 }
 
+/// Whether the volume needs the space of a ballast file of `want` bytes.
+pub(super) fn is_full(room: Room, want: u64) -> bool {
+    room.free < FULL.min(want)
+}
+
 /// What to do with `held` bytes where `want` are to be kept.
 pub(super) fn plan(room: Room, held: u64, want: u64) -> Plan {
     // A file system may round what it allocates up by a little.
     let fits = held >= want && held <= want + want / 8;
-    let is_full = room.free < FULL.min(want);
     // Made only where there is far more room than is taken, so that it is not given up again at once.
     let has_room = room.free >= want.saturating_mul(4);
     match held {
         0 if want > 0 && has_room => Plan::Make,
         0 => Plan::Keep,
-        _ if is_full || want == 0 || (!fits && has_room) => Plan::Release,
+        _ if is_full(room, want) || want == 0 || (!fits && has_room) => Plan::Release,
         _ => Plan::Keep,
     }
 }

@@ -102,7 +102,7 @@ impl Place {
         });
         let folder = self.volume.folder.display();
         let ballast_bytes = held.unwrap_or_else(|error| {
-            tracing::debug!(%folder, error, "the ballast could not be seen to");
+            tracing::debug!(%folder, error, "could not maintain the ballast file");
             0
         });
         Disk {
@@ -125,7 +125,7 @@ fn note(desk: &DiskDesk, place: &Place, written: Result<(), Error>, told: &mut S
         .unwrap_or_default();
     if said != *told && !said.is_empty() {
         let folder = place.volume.folder.display();
-        tracing::warn!(%folder, error = said, "the disk does not take the probe's write");
+        tracing::warn!(%folder, error = said, "could not write the disk probe file");
     }
     told.clone_from(&said);
     // Only these speak of the disk itself; a full volume has answered, and shows in the room that is left.

@@ -77,10 +77,12 @@ impl Probing {
     ///
     /// # Errors
     /// If the operating system gives no thread.
-    pub fn start(instance: &Instance) -> std::io::Result<Probing> {
+    pub fn start(instance: &Instance, ballast_bytes: u64) -> std::io::Result<Probing> {
         let shared = Arc::new(Shared {
             crashes: Mutex::new(Incidents::within(Duration::from_millis(CRASH_WINDOW_MS))),
             hangs: Mutex::new((Epoch(0), Incidents::within(HANG_WINDOW))),
+            // Set before the first probe, which would otherwise delete the existing ballast file.
+            ballast: AtomicU64::new(ballast_bytes),
             ..Shared::default()
         });
         let probing = Probing {

@@ -49,7 +49,7 @@ impl Stopwatch {
         Pulse {
             silent_ms: u64::try_from(self.silent.as_millis()).unwrap_or(u64::MAX),
             why: if self.why.is_empty() {
-                "the answer is awaited".to_owned()
+                "waiting for a response".to_owned()
             } else {
                 self.why.clone()
             },

@@ -1,6 +1,7 @@
 //! Where the server's data and WAL lie, and how much room there is.
 
 use super::ballast;
+use agent_core::units::Size;
 use std::io::{Error, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -77,12 +78,17 @@ impl Volume {
             ballast::Plan::Keep => Ok(held),
             ballast::Plan::Release => {
                 std::fs::remove_file(&path)?;
-                tracing::warn!(path = %path.display(), bytes = held, free = room.free, "gave the ballast up");
+                let (path, bytes, free) = (path.display(), Size(held), Size(room.free));
+                if ballast::is_full(room, want) {
+                    tracing::warn!(%path, %bytes, %free, "the volume is full; deleted the ballast file");
+                } else {
+                    tracing::info!(%path, %bytes, %free, "deleted the ballast file: its target size changed");
+                }
                 Ok(0)
             }
             ballast::Plan::Make => {
                 ballast::make(&path, want)?;
-                tracing::info!(path = %path.display(), bytes = want, "made the ballast");
+                tracing::info!(path = %path.display(), bytes = %Size(want), "created the ballast file");
                 Ok(want)
             }
         }

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 pub(super) use state_file::{any_logical, is_copy, slot_names};
 
-const DOING: &str = "look after the logical slots";
+const DOING: &str = "synchronize the logical replication slots";
 const WITHIN: Duration = Duration::from_secs(5);
 /// How often the primary is asked for its slots.
 const EVERY: Duration = Duration::from_secs(4);
@@ -137,7 +137,7 @@ impl Instance {
         for name in &found.remove {
             tracing::info!(
                 slot = name,
-                "the primary has another slot of that name, or none any more"
+                "the logical replication slot was dropped or re-created on the primary"
             );
             let drop = format!("SELECT pg_drop_replication_slot({})", sql_literal(name));
             session.execute(DOING, &drop, WITHIN).await?;
@@ -230,14 +230,16 @@ impl Instance {
             if here.is_none_or(|oldest| slot.restart < oldest) {
                 tracing::debug!(
                     slot = slot.name,
-                    "its WAL is not here: its reader has to come further first"
+                    "cannot copy the logical replication slot until its consumer advances: this standby \
+                     lacks the required WAL"
                 );
                 continue;
             }
             if staged.len() >= room {
                 tracing::warn!(
                     slot = slot.name,
-                    "this standby has no room for a copy of the logical slot: raise max_replication_slots"
+                    "cannot copy the logical replication slot to this standby: all slots are in use; \
+                     increase max_replication_slots"
                 );
                 continue;
             }
@@ -253,7 +255,7 @@ impl Instance {
                 Some(file) => drop(staged.insert(slot.name, file)),
                 None => tracing::warn!(
                     slot = slot.name,
-                    "the file of the logical slot is not as expected"
+                    "the state file of the logical replication slot has an unexpected format"
                 ),
             }
         }
@@ -299,7 +301,7 @@ impl Instance {
             durable_file::replace(&slot.join("state"), file, self.account(), 0o600)?;
             tracing::info!(
                 slot = name,
-                "the server starts with a copy of the primary's logical slot"
+                "starting the server with a copy of the primary's logical replication slot"
             );
             let mut inner = self.copies().lock();
             inner.missing.remove(&name);
