@@ -39,7 +39,7 @@ pub enum RemoteState {
 /// Why writes cannot move.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
-    #[error("server {0} of the other site is a primary and takes writes")]
+    #[error("server {0} of the other site is a primary and accepts writes")]
     Primary(String),
     #[error("server {address} of the other site is running, but its role could not be determined: {error}")]
     UnknownRole { address: String, error: String },

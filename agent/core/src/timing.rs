@@ -72,7 +72,7 @@ impl TimingProfile {
 /// One comparison of the inequality, with both sides worked out.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TimingCheck {
-    /// What must hold, in symbols.
+    /// What must hold, in words.
     pub rule: String,
     /// The same with the numbers filled in.
     pub arithmetic: String,
@@ -127,16 +127,18 @@ impl Timing {
         let shown = |us: u128| format!("{}.{:03} ms", us / 1_000, us % 1_000);
         vec![
             TimingCheck {
-                rule: "r, L_h, F, L_w > 0 and rho < 1".to_owned(),
+                rule: "all durations must be positive, and the clock error below 100%".to_owned(),
                 arithmetic: format!(
-                    "r = {r} ms, L_h = {lease} ms, F = {fence} ms, L_w = {promise} ms, rho = {rho} ppm"
+                    "renew_ms is {r}, lease_ms is {lease}, fence_ms is {fence}, promise_ms is \
+                     {promise}, clock_error_ppm is {rho}"
                 ),
                 holds: positive,
             },
             TimingCheck {
-                rule: "L_w / (1 + rho) >= L_h / (1 - rho) + F".to_owned(),
+                rule: "promise_ms must cover lease_ms plus fence_ms, allowing for clock error".to_owned(),
                 arithmetic: format!(
-                    "{} >= {} + {} = {}",
+                    "voters wait at least {} before a failover; the lease ({}) and fencing ({}) take at \
+                     most {}",
                     shown(shortest_promise),
                     shown(longest_lease.min(u128::from(u64::MAX))),
                     shown(fence * 1_000),
@@ -145,8 +147,11 @@ impl Timing {
                 holds: safe,
             },
             TimingCheck {
-                rule: "r <= L_h / 4".to_owned(),
-                arithmetic: format!("{r} ms <= {lease} ms / 4 = {} ms", lease / 4),
+                rule: "renew_ms must be at most a quarter of lease_ms".to_owned(),
+                arithmetic: format!(
+                    "the lease is renewed every {r} ms; a lease of {lease} ms allows at most {} ms",
+                    lease / 4
+                ),
                 holds: lively,
             },
         ]
@@ -185,24 +190,22 @@ impl Timing {
         let timeout = timeout_s.saturating_mul(1_000);
         let room = self.watchdog_room_ms();
         let patience = room.checked_sub(timeout);
-        let shown = patience.map_or_else(
-            || "no time at all".to_owned(),
-            |patience| format!("{patience} ms"),
-        );
+        let shown = patience.map_or_else(|| "no time".to_owned(), |patience| format!("{patience} ms"));
         vec![
             TimingCheck {
-                rule: "L_w / (1 + rho) >= (P + W) / (1 - rho) + eps".to_owned(),
+                rule: "the watchdog must reset the machine before a failover can start".to_owned(),
                 arithmetic: format!(
-                    "L_w = {} ms, rho = {} ppm, eps = {WATCHDOG_LATENESS_MS} ms leave P + W <= {room} ms; W = {timeout} ms \
-                     leaves P = {shown}, at least {WATCHDOG_PATIENCE_MS} ms are needed",
+                    "a promise of {} ms allows {room} ms until the reset, after {} ppm of clock error \
+                     and a margin of {WATCHDOG_LATENESS_MS} ms; a watchdog timeout of {timeout} ms \
+                     leaves {shown} for keepalives (required: {WATCHDOG_PATIENCE_MS} ms)",
                     self.promise_ms, self.clock_error_ppm
                 ),
                 holds: patience.is_some_and(|patience| patience >= WATCHDOG_PATIENCE_MS),
             },
             TimingCheck {
-                rule: "P + W >= L_h".to_owned(),
+                rule: "the watchdog must not reset the machine while the lease is valid".to_owned(),
                 arithmetic: format!(
-                    "{room} ms >= {} ms: the machine is not reset while the lease still holds",
+                    "the reset occurs after {room} ms; the lease lasts {} ms",
                     self.lease_ms
                 ),
                 holds: room >= self.lease_ms,

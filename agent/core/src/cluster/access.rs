@@ -59,23 +59,30 @@ impl ClusterState {
                     until: *until,
                 };
                 self.accesses.granted.insert(name.to_owned(), granted);
-                self.record(at, "access-granted", format!("{name} has access as {role}"));
+                self.record(
+                    at,
+                    "access-granted",
+                    format!("credential \"{name}\" was issued with role \"{role}\""),
+                );
             }
             AccessChange::Revoked => {
                 self.accesses.granted.remove(name);
                 self.accesses.revoked.insert(name.to_owned(), at);
-                self.record(at, "access-revoked", format!("{name} has no access any more"));
+                self.record(at, "access-revoked", format!("access of \"{name}\" was revoked"));
             }
             AccessChange::Joined { invited } => {
                 if self.accesses.joined.get(name).is_some_and(|used| used >= invited) {
-                    return Err(conflict("invitation-used", "this invitation was used already"));
+                    return Err(conflict(
+                        "invitation-used",
+                        "the invitation has already been used",
+                    ));
                 }
                 self.accesses.joined.insert(name.to_owned(), *invited);
                 self.accesses.granted.remove(name);
                 self.record(
                     at,
                     "invitation-used",
-                    format!("{name} was given the cluster's secret"),
+                    format!("node \"{name}\" received the cluster secret"),
                 );
             }
         }
@@ -94,7 +101,7 @@ impl ClusterState {
         self.record(
             at,
             "passwords-changed",
-            "the agents' roles in the databases have new passwords".to_owned(),
+            "the passwords of the agents' database roles were changed".to_owned(),
         );
         Ok(Applied::Done)
     }

@@ -31,7 +31,7 @@ pub enum Rejected {
     #[error("{message}")]
     Conflict { id: String, message: String },
     /// The promotion gate is shut.
-    #[error("the promotion gate is shut: {}", shut_gates(gates))]
+    #[error("promotion is blocked: {}", shut_gates(gates))]
     Gate { gates: Vec<Reason> },
 }
 
@@ -114,7 +114,8 @@ impl ClusterState {
                 self.secrets = secrets.clone();
                 self.auto_standbys = *auto_standbys;
                 self.awaits_data = *awaits_data;
-                self.clients.refused = refuses_clients.then(|| "nobody was let in yet".to_owned());
+                self.clients.refused =
+                    refuses_clients.then(|| "client connections have not been enabled yet".to_owned());
                 self.following = follows.clone().map(|site| Following {
                     site,
                     phase: SitePhase::Following,
@@ -136,7 +137,7 @@ impl ClusterState {
                 if self.system_id.is_some_and(|known| known != *system_id) || self.creator != Some(*node) {
                     return Err(conflict(
                         "not-the-creator",
-                        "another node has created the database",
+                        "another node has bootstrapped the cluster",
                     ));
                 }
                 if self.system_id.is_none() {
@@ -144,7 +145,10 @@ impl ClusterState {
                     self.record(
                         *at,
                         "database-created",
-                        format!("{} has system id {system_id}", self.name_of(*node)),
+                        format!(
+                            "the data directory of node \"{}\" has system identifier {system_id}",
+                            self.name_of(*node)
+                        ),
                     );
                 }
                 Ok(Applied::Done)
@@ -181,7 +185,7 @@ impl ClusterState {
                 if self.pause.take().is_none() {
                     return Ok(Applied::Unchanged);
                 }
-                self.record(*at, "resumed", "automation is on again".to_owned());
+                self.record(*at, "resumed", "automatic failover is enabled again".to_owned());
                 Ok(Applied::Done)
             }
             Command::Maintenance {
@@ -197,7 +201,10 @@ impl ClusterState {
                     running.phase = SwitchoverPhase::Stopping;
                     Ok(Applied::Done)
                 }
-                _ => Err(conflict("no-such-switchover", "that switchover is not under way")),
+                _ => Err(conflict(
+                    "no-such-switchover",
+                    "the specified switchover is not in progress",
+                )),
             },
             Command::EndSwitchover { request, why, at } => self.abort_switchover(request, why, *at),
             Command::OrderFailover {
@@ -245,7 +252,7 @@ impl ClusterState {
 
     fn choose_creator(&mut self, node: NodeId, at: WallTime) -> Outcome {
         if self.system_id.is_some() || self.holder.is_some() {
-            return Err(conflict("database-exists", "the database exists already"));
+            return Err(conflict("database-exists", "the cluster is already bootstrapped"));
         }
         if self
             .members
@@ -254,7 +261,7 @@ impl ClusterState {
         {
             return Err(conflict(
                 "not-a-data-node",
-                "only a data node can create the database",
+                "only a data node can bootstrap the cluster",
             ));
         }
         if self.creator.is_some() {
@@ -265,7 +272,10 @@ impl ClusterState {
         self.record(
             at,
             "creator-chosen",
-            format!("{} creates the database", self.name_of(node)),
+            format!(
+                "node \"{}\" was chosen to bootstrap the cluster",
+                self.name_of(node)
+            ),
         );
         Ok(Applied::Done)
     }
@@ -315,9 +325,9 @@ impl ClusterState {
             change.at,
             "epoch-granted",
             format!(
-                "epoch {epoch} to {} ({:?}): {}",
+                "epoch {epoch} granted to node \"{}\" ({}): {}",
                 self.name_of(change.to),
-                change.cause,
+                describe_cause(change.cause),
                 change.why
             ),
         );
@@ -346,13 +356,13 @@ impl ClusterState {
             let succeeded = running.to == change.to;
             let message = if succeeded {
                 format!(
-                    "{} is the primary of epoch {}",
+                    "node \"{}\" is the primary of epoch {}",
                     self.name_of(change.to),
                     self.epoch
                 )
             } else {
                 format!(
-                    "{} became the primary instead: {}",
+                    "node \"{}\" became the primary instead: {}",
                     self.name_of(change.to),
                     change.why
                 )
@@ -372,7 +382,7 @@ impl ClusterState {
         if promotion.epoch != self.epoch {
             return Err(conflict(
                 "epoch-is-over",
-                format!("epoch {} is over", promotion.epoch),
+                format!("epoch {} has ended", promotion.epoch),
             ));
         }
         if self.promotion.is_some_and(|known| known.epoch == promotion.epoch) {
@@ -387,7 +397,7 @@ impl ClusterState {
         self.record(
             at,
             "gate-opened",
-            format!("{holder} serves clients in epoch {}", self.epoch),
+            format!("node \"{holder}\" is accepting writes in epoch {}", self.epoch),
         );
         Ok(Applied::Done)
     }
@@ -396,7 +406,7 @@ impl ClusterState {
         if settings.version != self.settings.version {
             return Err(conflict(
                 "settings-changed",
-                "the settings were changed meanwhile: read them again and repeat the change",
+                "the settings were changed concurrently; review them and repeat the change",
             ));
         }
         settings
@@ -406,13 +416,14 @@ impl ClusterState {
         if self.level == 0 && begins_auto {
             return Err(conflict(
                 "not-understood-by-all",
-                "not every agent understands sync_standbys = auto yet: update the ones that `pgctl status` names",
+                "some agents do not support sync_standbys = auto; upgrade the agents listed by \"pgctl \
+                 status\"",
             ));
         }
         if self.level < 2 && !settings.is_known_to_level_1() {
             return Err(conflict(
                 "not-understood-by-all",
-                "not every agent understands these settings yet: update the ones that `pgctl status` names",
+                "some agents do not support these settings; upgrade the agents listed by \"pgctl status\"",
             ));
         }
         let changed = Settings {
@@ -474,5 +485,18 @@ impl Command {
             | Command::RaiseLevel { .. }
             | Command::Note { .. } => None,
         }
+    }
+}
+
+fn describe_cause(cause: Cause) -> &'static str {
+    match cause {
+        Cause::Creation => "bootstrap",
+        Cause::Adoption => "adoption",
+        Cause::Failover => "failover",
+        Cause::Switchover => "switchover",
+        Cause::ManualFailover => "manual failover",
+        Cause::Renewal => "renewal",
+        Cause::PledgeRepair => "pledge repair",
+        Cause::Restore => "restore",
     }
 }

@@ -28,7 +28,7 @@ impl ClusterState {
         if self.upgrade.is_some() {
             return Err(conflict(
                 "upgrade-decides",
-                "an upgrade decides which of the two clusters has the clients: pgctl upgrade status",
+                "cannot change client access while a major upgrade controls it; see \"pgctl upgrade status\"",
             ));
         }
         let same_way = wanted.refused.is_some() == self.clients.refused.is_some();
@@ -39,7 +39,7 @@ impl ClusterState {
             return Err(conflict(
                 "older-word-on-clients",
                 format!(
-                    "word {} on this cluster's clients has come after word {}",
+                    "client access change {} is out of date: change {} was already applied",
                     wanted.turn, self.clients.turn
                 ),
             ));
@@ -51,9 +51,11 @@ impl ClusterState {
     pub(super) fn set_clients(&mut self, wanted: Admission, at: WallTime) {
         match (&self.clients.refused, &wanted.refused) {
             (None, Some(why)) => self.record(at, "clients-refused", why.clone()),
-            (Some(_), None) => {
-                self.record(at, "clients-admitted", "the access rules decide again".to_owned())
-            }
+            (Some(_), None) => self.record(
+                at,
+                "clients-admitted",
+                "client connections are accepted again, subject to pg_hba.conf".to_owned(),
+            ),
             (Some(_), Some(_)) | (None, None) => {}
         }
         self.clients = wanted;

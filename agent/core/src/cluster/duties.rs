@@ -244,7 +244,7 @@ impl ClusterState {
                     .get(kind)
                     .is_some_and(|running| running.due == *due)
                 {
-                    return Err(conflict("duty-claimed", "it is under way"));
+                    return Err(conflict("duty-claimed", "the job is already running"));
                 }
                 let record = DutyRecord {
                     kind: *kind,
@@ -280,13 +280,20 @@ impl ClusterState {
         if let Some(running) = self.duties.running.get(&duty.kind) {
             return Err(conflict(
                 "duty-claimed",
-                format!("{} is at it: {}", self.name_of(running.node), running.id),
+                format!(
+                    "node \"{}\" is already running job \"{}\"",
+                    self.name_of(running.node),
+                    running.id
+                ),
             ));
         }
         let order = self.duties.ordered.get(&duty.kind);
         let ordered = order.is_some_and(|order| order.at == duty.due);
         if !ordered && self.duties.is_handled(duty.kind, duty.due, duty.claimed_at) {
-            return Err(conflict("duty-done", "what was due then has been seen to"));
+            return Err(conflict(
+                "duty-done",
+                "the job for that scheduled time was already handled",
+            ));
         }
         let data = |id| {
             self.members
@@ -294,14 +301,17 @@ impl ClusterState {
                 .is_some_and(|member| member.kind == MemberKind::Data)
         };
         if !data(duty.node) {
-            return Err(conflict("not-a-data-node", "only a data node can do that"));
+            return Err(conflict(
+                "not-a-data-node",
+                "only a data node can run a scheduled job",
+            ));
         }
         let duty = Duty {
             sealed: false,
             ..duty.clone()
         };
         let text = format!(
-            "{} of {}, attempt {}",
+            "job \"{}\" on node \"{}\", attempt {}",
             duty.id,
             self.name_of(duty.node),
             duty.attempt
@@ -321,7 +331,7 @@ impl ClusterState {
             }
             _ => Err(conflict(
                 "duty-taken-over",
-                format!("{id} is not this node's any more: what was made of it is not used"),
+                format!("job \"{id}\" is no longer assigned to this node; its result is discarded"),
             )),
         }
     }

@@ -79,14 +79,14 @@ pub(crate) fn own_word(
     let receipt = receipt.filter(|receipt| receipt.epoch == state.epoch && receipt.node == holder);
     if let Some(receipt) = receipt {
         return Some(match receipt.clean_end {
-            Some(_) => format!("{name} has shut its server down cleanly"),
-            None => format!("{name} has ended its server and said so"),
+            Some(_) => format!("node \"{name}\" shut down PostgreSQL cleanly"),
+            None => format!("node \"{name}\" confirmed that PostgreSQL has stopped"),
         });
     }
     let pledged = released
         .get(&holder)
         .is_some_and(|release| release.position.is_some());
-    pledged.then(|| format!("{name} has pledged itself, and its server is a standby"))
+    pledged.then(|| format!("node \"{name}\" has pledged and is running as a standby"))
 }
 
 impl ClusterState {
@@ -124,7 +124,10 @@ impl ClusterState {
         self.record(
             at,
             "unfenced",
-            format!("{} may run and hold the lease again", self.name_of(node)),
+            format!(
+                "node \"{}\" can run PostgreSQL and hold the lease again",
+                self.name_of(node)
+            ),
         );
         Ok(Applied::Done)
     }
@@ -140,7 +143,7 @@ impl ClusterState {
             return Err(conflict(
                 "not-that-holder",
                 format!(
-                    "{name} did not hold epoch {}: look again with `pgctl history`",
+                    "node \"{name}\" was not the lease holder of epoch {}; check \"pgctl history\"",
                     proof.epoch
                 ),
             ));
@@ -156,7 +159,7 @@ impl ClusterState {
             proof.at,
             "turned-off",
             format!(
-                "{name}, the holder of epoch {}, by {} with {}",
+                "node \"{name}\", lease holder of epoch {}, was powered off by {} with {}",
                 proof.epoch, proof.by, proof.device
             ),
         );

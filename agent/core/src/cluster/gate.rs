@@ -4,14 +4,18 @@
 //! the grant itself. Where the state is of [level](super::FEATURE_LEVEL) 0, every node asks it again when it applies the
 //! grant, so for such a state its answers are those of the version that had no other level.
 
+mod messages;
+
 use super::{
-    Cause, ClusterState, EpochChange, MemberKind, Pledged, Quorum, Release, Replica, RestorePhase, SitePhase,
+    Cause, ClusterState, EpochChange, MemberKind, Pledged, Quorum, Release, RestorePhase, SitePhase,
     StonithMode, SyncMode, SyncRule, UNKNOWN_LOSS, own_word,
 };
 use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::reason::Reason;
 use crate::sabotage::Rule;
+use crate::units::Size;
+use messages::uncovered;
 use std::collections::BTreeSet;
 
 /// Every gate of the grant, open or shut. The grant is accepted if all are open.
@@ -44,17 +48,18 @@ fn no_upgrade_in_the_way(state: &ClusterState, change: &EpochChange) -> Option<R
         return Some(Reason::shut(
             ID,
             format!(
-                "the new version has written to the files of {}",
+                "the new PostgreSQL version has modified the data files of node \"{}\"",
                 state.name_of(change.to)
             ),
-            "another node takes over, and this one is copied anew",
+            "Another node must become primary. This node is then reinitialized.",
         ));
     }
     let phase = state.stands_still()?;
     Some(Reason::shut(
         ID,
-        format!("the upgrade by pg_upgrade is {}", phase.name()),
-        "pgctl upgrade status; abort before the new version serves, and rollback afterwards, lead back to this one",
+        format!("an upgrade with pg_upgrade is in phase \"{}\"", phase.name()),
+        "Check \"pgctl upgrade status\". To return to this version, run \"pgctl upgrade abort\" before \
+         the new cluster serves clients, or \"pgctl upgrade rollback\" afterward.",
     ))
 }
 
@@ -64,11 +69,11 @@ fn other_site_is_left(state: &ClusterState, change: &EpochChange) -> Option<Reas
     let following = state.following.as_ref()?;
     let takes_over = following.phase == SitePhase::TakingOver && state.creator == Some(change.to);
     Some(match takes_over {
-        true => Reason::open(ID, "an operator has said that this cluster takes over"),
+        true => Reason::open(ID, "an operator requested promotion of this standby cluster"),
         false => Reason::shut(
             ID,
-            format!("this cluster follows {}", following.site),
-            "pgctl site promote, if the other site takes no writes any more",
+            format!("this cluster is a standby cluster of {}", following.site),
+            "If the source cluster no longer accepts writes, run \"pgctl site promote\".",
         ),
     })
 }
@@ -120,17 +125,17 @@ fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason 
             .filter_map(|(node, release)| Some((*node, release.counted()?)))
     };
     if first(state) || stays(state, change) {
-        return Reason::open(ID, "no position is compared");
+        return Reason::open(ID, "no WAL positions need to be compared");
     }
     match positions().find(|(_, position)| !state.was_granted(position.timeline)) {
-        None => Reason::open(ID, "every position that counts is on a timeline that was granted"),
+        None => Reason::open(ID, "all relevant WAL positions are on granted timelines"),
         Some((node, position)) => Reason::shut(
             ID,
             format!(
-                "{} is at {position}, which no grant has reserved",
+                "node \"{}\" is at {position}, and no grant reserved that timeline",
                 state.name_of(node)
             ),
-            "nothing: the coordinator leaves it out, and it is rewound",
+            "No action is needed. The node is excluded from promotion and rewound.",
         ),
     }
 }
@@ -141,15 +146,15 @@ fn epoch_is_newest(state: &ClusterState, change: &EpochChange) -> Reason {
         && change.sync.epoch == state.epoch.next()
         && change.sync.primary == change.to
     {
-        Reason::open(ID, format!("epoch {} is the newest", state.epoch))
+        Reason::open(ID, format!("epoch {} is the current epoch", state.epoch))
     } else {
         Reason::shut(
             ID,
             format!(
-                "the grant ends epoch {}, the newest is {}",
+                "the grant ends epoch {}, but the current epoch is {}",
                 change.from, state.epoch
             ),
-            "nothing: another decision came first, and the coordinator looks again",
+            "No action is needed. Another decision was applied first, and the coordinator reevaluates.",
         )
     }
 }
@@ -163,10 +168,13 @@ fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
     match &state.pause {
         Some(pause) if !by_hand => Reason::shut(
             ID,
-            format!("paused: {}", pause.reason),
-            "pgctl resume, or pgctl failover --to NODE",
+            format!("automatic failover is paused: {}", pause.reason),
+            "Run \"pgctl resume\" or \"pgctl failover --to NODE\".",
         ),
-        _ => Reason::open(ID, "not paused, or asked for by hand"),
+        _ => Reason::open(
+            ID,
+            "the cluster is not paused, or the change was requested manually",
+        ),
     }
 }
 
@@ -176,8 +184,12 @@ fn no_restore_in_the_way(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "no-restore-in-the-way";
     let Some(running) = &state.restores.running else {
         return match change.cause {
-            Cause::Restore => Reason::shut(ID, "no restore is under way", "nothing: it has ended"),
-            _ => Reason::open(ID, "no restore is under way"),
+            Cause::Restore => Reason::shut(
+                ID,
+                "no in-place restore is in progress",
+                "No action is needed. The restore has ended.",
+            ),
+            _ => Reason::open(ID, "no in-place restore is in progress"),
         };
     };
     let name = state.name_of(running.node);
@@ -188,23 +200,29 @@ fn no_restore_in_the_way(state: &ClusterState, change: &EpochChange) -> Reason {
         && running.phase == RestorePhase::Committing
         && change.from == running.epoch;
     if is_it && inspected.is_some() && told == inspected {
-        return Reason::open(ID, format!("{name} stands where the restore was committed"));
+        return Reason::open(
+            ID,
+            format!("node \"{name}\" is at the position where the restore was committed"),
+        );
     }
     if is_it {
-        let at = told.map_or_else(|| "nowhere that it tells".to_owned(), |told| told.to_string());
+        let at = told.map_or_else(|| "an unknown position".to_owned(), |told| told.to_string());
         return Reason::shut(
             ID,
-            format!("{name} is at {at}, and another position was committed"),
-            format!("{name} recovers to the target again, or pgctl restore --abort"),
+            format!("node \"{name}\" is at {at}, but the restore was committed at a different position"),
+            format!(
+                "Wait for node \"{name}\" to reach the recovery target again, or run \"pgctl restore \
+                 --abort\"."
+            ),
         );
     }
     Reason::shut(
         ID,
         format!(
-            "the cluster is being restored on {name}: {}",
+            "an in-place restore is in progress on node \"{name}\" ({})",
             running.phase.name()
         ),
-        "pgctl restore --status, then --commit or --abort",
+        "Check \"pgctl restore --status\", then use --commit or --abort.",
     )
 }
 
@@ -212,13 +230,19 @@ fn no_restore_in_the_way(state: &ClusterState, change: &EpochChange) -> Reason {
 fn data_is_on_the_line(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "data-is-on-the-restored-line";
     let Some(line) = state.restores.line else {
-        return Reason::open(ID, "nothing was restored");
+        return Reason::open(ID, "no in-place restore restricts the timeline");
     };
     if stays(state, change) || change.cause == Cause::Restore {
-        return Reason::open(ID, format!("{} itself goes on", state.name_of(change.to)));
+        return Reason::open(
+            ID,
+            format!(
+                "node \"{}\" continues with its own data",
+                state.name_of(change.to)
+            ),
+        );
     }
     if change.cause == Cause::ManualFailover && accepted_loss(state, change).is_some() {
-        return Reason::open(ID, "the operator accepted to lose what was restored");
+        return Reason::open(ID, "the operator accepted the loss of the restored data");
     }
     let off = change.released.iter().find(|(node, release)| {
         release
@@ -229,18 +253,18 @@ fn data_is_on_the_line(state: &ClusterState, change: &EpochChange) -> Reason {
         None => Reason::open(
             ID,
             format!(
-                "every position that counts is on timeline {} or later",
+                "all relevant WAL positions are on timeline {} or later",
                 line.timeline
             ),
         ),
         Some((node, _)) => Reason::shut(
             ID,
             format!(
-                "{} still has the data from before the restore",
+                "node \"{}\" still has the data from before the restore",
                 state.name_of(*node)
             ),
             format!(
-                "bring {} back, which has the restored data",
+                "Start node \"{}\", which has the restored data.",
                 state.name_of(line.node)
             ),
         ),
@@ -258,32 +282,35 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
         None => Reason::shut(
             ID,
             format!("{name} is not a member"),
-            "choose a node of `pgctl list`",
+            "Choose a node from \"pgctl list\".",
         ),
         Some(member) if member.kind == MemberKind::Witness => Reason::shut(
             ID,
-            format!("{name} is a witness and has no data"),
-            "choose a data node",
+            format!("node \"{name}\" is a witness and has no data"),
+            "Choose a data node.",
         ),
         Some(_) if state.fenced.contains_key(&change.to) => Reason::shut(
             ID,
-            format!("{name} is fenced by hand: {}", state.fenced[&change.to].reason),
-            format!("pgctl unfence {name}"),
+            format!(
+                "node \"{name}\" was fenced manually: {}",
+                state.fenced[&change.to].reason
+            ),
+            format!("Run \"pgctl unfence {name}\"."),
         ),
         Some(_) if state.maintenance.contains(&change.to) && !by_hand && !stays(state, change) => {
             Reason::shut(
                 ID,
-                format!("{name} is in maintenance"),
-                "pgctl member maintenance NODE off",
+                format!("node \"{name}\" is in maintenance"),
+                "Run \"pgctl member maintenance NODE off\".",
             )
         }
         Some(_) => match state.held_back(change.to) {
             Some(why) if !by_hand && !stays(state, change) => Reason::shut(
                 ID,
-                format!("{name} {why}"),
-                "pgctl failover --to NODE, or pgctl member tag NODE to take that back",
+                format!("node \"{name}\" {why}"),
+                "Run \"pgctl failover --to NODE\", or change the tag with \"pgctl member tag NODE\".",
             ),
-            _ => Reason::open(ID, format!("{name} is a data node")),
+            _ => Reason::open(ID, format!("node \"{name}\" is a data node")),
         },
     }
 }
@@ -291,31 +318,40 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
 fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "old-holder-is-fenced";
     if first(state) {
-        return Reason::open(ID, "there was no holder yet");
+        return Reason::open(ID, "there is no previous primary");
     }
     if stays(state, change) {
-        return Reason::open(ID, format!("{} itself goes on", state.name_of(change.to)));
+        return Reason::open(
+            ID,
+            format!(
+                "node \"{}\" continues with its own data",
+                state.name_of(change.to)
+            ),
+        );
     }
     let released: BTreeSet<NodeId> = change.released.keys().copied().collect();
     if state.voters.majority(&released) {
         let how = match change.receipt {
-            Some(receipt) if receipt.clean_end.is_some() => "its server was shut down cleanly",
-            Some(_) => "its server processes were ended",
-            None => "its lease ran out",
+            Some(receipt) if receipt.clean_end.is_some() => "the old primary was shut down cleanly",
+            Some(_) => "the old primary's server processes were stopped",
+            None => "the old primary's lease expired",
         };
         Reason::open(
             ID,
-            format!("{how}, and {} support it no longer", names(state, released)),
+            format!(
+                "{how}, and these voters released the lease: {}",
+                names(state, released)
+            ),
         )
     } else {
         Reason::shut(
             ID,
             format!(
-                "only {} of the voters {} have released it",
+                "a majority has not released the old primary's lease (released: {}; voters: {})",
                 names(state, released),
                 names(state, state.voters.all())
             ),
-            "a majority of the voters: start their agents, or restore the network between them",
+            "Start the agents of a majority of the voters, or restore the network between them.",
         )
     }
 }
@@ -324,17 +360,20 @@ fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
 fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "old-holder-is-off";
     let Some(holder) = state.holder else {
-        return Reason::open(ID, "there was no holder yet");
+        return Reason::open(ID, "there is no previous primary");
     };
     let name = state.name_of(holder);
     if state.settings.stonith != StonithMode::Required {
         return Reason::open(
             ID,
-            format!("stonith = {}: not asked for", state.settings.stonith.name()),
+            format!(
+                "power-off is not required (stonith = {})",
+                state.settings.stonith.name()
+            ),
         );
     }
     if change.to == holder && stays(state, change) {
-        return Reason::open(ID, format!("{name} itself goes on"));
+        return Reason::open(ID, format!("node \"{name}\" remains the primary"));
     }
     if let Some(word) = own_word(state, change.receipt.as_ref(), &change.released) {
         return Reason::open(ID, word);
@@ -342,14 +381,18 @@ fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
     match state.holder_off() {
         Some(proof) => Reason::open(
             ID,
-            format!("{name} was turned off by {} with {}", proof.by, proof.device),
+            format!(
+                "node \"{name}\" was powered off by {} with {}",
+                proof.by, proof.device
+            ),
         ),
         None => Reason::shut(
             ID,
-            format!("stonith = required, and nothing proves that {name} is off"),
+            format!("power-off of node \"{name}\" is not confirmed (stonith = required)"),
             format!(
-                "its fence device turns it off, or {name} comes back and says that its server has ended; if you have \
-                 seen that it is off: pgctl fence confirm {name}"
+                "Wait for the fence device to power off the node, or for its agent to confirm that \
+                 PostgreSQL has stopped. If you have verified that the machine is off, run \"pgctl \
+                 fence confirm {name}\"."
             ),
         ),
     }
@@ -358,18 +401,18 @@ fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
 fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "acknowledged-commits-are-kept";
     if first(state) {
-        return Reason::open(ID, "nothing was acknowledged yet");
+        return Reason::open(ID, "no commit has been acknowledged yet");
     }
     if Rule::AcknowledgedCommitsAreKept.is_off() {
         return Reason::open(ID, "sabotaged");
     }
     if stays(state, change) {
-        return Reason::open(ID, "the holder has all that it wrote");
+        return Reason::open(ID, "the primary is unchanged and has all its commits");
     }
     if change.cause == Cause::Restore {
         return Reason::open(
             ID,
-            "the operator has committed the restore, and with it what is lost",
+            "the operator accepted the data loss by committing the restore",
         );
     }
     if let Some(why) = accepted_loss(state, change) {
@@ -386,7 +429,8 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
         return Reason::shut(
             ID,
             format!("the cluster had received WAL up to {granted}, but no pledged node has it now"),
-            "start a node that has it, or accept the loss: pgctl failover --to NODE --accept-data-loss",
+            "Start a node that has this WAL, or accept the loss with \"pgctl failover --to NODE \
+             --accept-data-loss\".",
         );
     }
     let intact_for = |quorum: &Quorum| {
@@ -408,7 +452,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
         None => Reason::open(
             ID,
             format!(
-                "{} have pledged, and every quorum that may have acknowledged meets them",
+                "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
                 names(state, released.into_keys())
             ),
         ),
@@ -423,12 +467,17 @@ fn accepted_loss(state: &ClusterState, change: &EpochChange) -> Option<String> {
         return Some(match bytes {
             // These words are kept with the grant, and those of level 0 are the older version's.
             UNKNOWN_LOSS if state.level > 0 => "the operator accepted a loss of unknown size".to_owned(),
-            _ => format!("the operator accepted to lose up to {bytes} bytes"),
+            _ => format!("the operator accepted the loss of up to {} of WAL", Size(bytes)),
         });
     }
     let bound = state.settings.max_lag_bytes;
-    (state.settings.sync_mode == SyncMode::Async && bytes <= bound)
-        .then(|| format!("async: {bytes} bytes behind, {bound} are allowed"))
+    (state.settings.sync_mode == SyncMode::Async && bytes <= bound).then(|| {
+        format!(
+            "the asynchronous standby is {} behind (limit: {})",
+            Size(bytes),
+            Size(bound)
+        )
+    })
 }
 
 /// The recorded rules that anything can have been written under.
@@ -468,42 +517,6 @@ fn stood_for_by_a_later_holder(written: &[SyncRule], quorum: &Quorum, released: 
         .any(|later| later.epoch > quorum.epoch && released.contains_key(&later.primary))
 }
 
-fn uncovered(state: &ClusterState, rule: &Quorum, released: &Pledged, id: &str) -> Reason {
-    let of = |replicas: Vec<Replica>| names(state, replicas.into_iter().map(|replica| replica.node));
-    let primary = rule
-        .primary
-        .map_or_else(|| "its primary".to_owned(), |primary| state.name_of(primary.node));
-    let absent = rule
-        .members
-        .iter()
-        .copied()
-        .filter(|member| !member.is_in(released));
-    let missing = of(absent.collect());
-    match rule.shortfall(released) {
-        None => Reason::shut(
-            id,
-            format!(
-                "under epoch {} only {primary} had every acknowledged commit: no standby was in sync",
-                rule.epoch
-            ),
-            format!("bring {primary} back, or accept the loss: pgctl failover --to NODE --accept-data-loss"),
-        ),
-        Some(short) => Reason::shut(
-            id,
-            format!(
-                "epoch {} acknowledged by any {} of {}; pledged: {}; {short} more needed",
-                rule.epoch,
-                rule.k,
-                of(rule.members.iter().copied().collect()),
-                names(state, released.keys().copied()),
-            ),
-            format!(
-                "bring back {primary} or {missing}, or accept the loss: pgctl failover --to NODE --accept-data-loss"
-            ),
-        ),
-    }
-}
-
 /// The furthest position among the pledged nodes, and who is there.
 #[must_use]
 pub fn furthest(change: &EpochChange) -> Option<(Position, BTreeSet<NodeId>)> {
@@ -520,24 +533,33 @@ fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
     if first(state) || stays(state, change) {
         return Reason::open(
             ID,
-            format!("{} is the only node with data", state.name_of(change.to)),
+            format!(
+                "node \"{}\" is the first primary or remains the primary",
+                state.name_of(change.to)
+            ),
         );
     }
     let name = state.name_of(change.to);
     let Some(target) = change.released.get(&change.to).and_then(Release::counted) else {
         return Reason::shut(
             ID,
-            format!("{name} has not pledged, or its server does not run"),
-            format!("start {name} and its server"),
+            format!("node \"{name}\" has not pledged, or its server is not running"),
+            format!("Start the agent and PostgreSQL on node \"{name}\"."),
         );
     };
     match furthest(change) {
         Some((best, there)) if target < best && accepted_loss(state, change).is_none() => Reason::shut(
             ID,
-            format!("{name} is at {target}, {} at {best}", names(state, there)),
-            "nothing: the coordinator chooses the node that is ahead",
+            format!(
+                "node \"{name}\" is at {target}, behind {} at {best}",
+                names(state, there)
+            ),
+            "No action is needed. The coordinator chooses the most advanced node.",
         ),
-        _ => Reason::open(ID, format!("{name} is at {target}, and no pledged node is ahead")),
+        _ => Reason::open(
+            ID,
+            format!("node \"{name}\" is at {target}, and no pledged node is ahead"),
+        ),
     }
 }
 
@@ -554,16 +576,16 @@ fn new_rule_fits(state: &ClusterState, change: &EpochChange) -> Reason {
         return Reason::shut(
             ID,
             format!(
-                "the synchronous set {} is not of other data nodes",
+                "the synchronous set ({}) must consist of data nodes other than the primary",
                 names(state, change.sync.members.clone())
             ),
-            "nothing: the coordinator looks again",
+            "No action is needed. The coordinator reevaluates.",
         );
     }
     Reason::open(
         ID,
         format!(
-            "any {} of {}",
+            "synchronous standbys: ANY {} ({})",
             change.sync.k,
             names(state, change.sync.members.iter().copied())
         ),

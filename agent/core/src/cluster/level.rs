@@ -87,7 +87,7 @@ impl ClusterState {
             _ => Err(self.timeline_for(change).err().unwrap_or_else(|| {
                 conflict(
                     "decided-in-an-older-state",
-                    "the cluster has changed since this was decided: the coordinator looks again",
+                    "the cluster state changed after this decision was made; the coordinator reevaluates",
                 )
             })),
         }
@@ -101,8 +101,12 @@ impl ClusterState {
                     .released
                     .get(&change.to)
                     .and_then(|release| release.position);
-                told.map(|position| position.timeline)
-                    .ok_or_else(|| conflict("no-position", "the running server has not told where it is"))
+                told.map(|position| position.timeline).ok_or_else(|| {
+                    conflict(
+                        "no-position",
+                        "the running server has not reported its WAL position",
+                    )
+                })
             }
             _ => self.timeline_after(change),
         }
@@ -120,13 +124,13 @@ impl ClusterState {
         self.record(
             at,
             "feature-level-raised",
-            format!("every agent understands feature level {level}; an older one cannot join any more"),
+            format!("all agents support feature level {level}; older agents can no longer join"),
         );
         let (number, by_size) = (self.settings.sync_standbys, self.standbys_by_size());
         if number != AUTO && number < by_size {
             let text = format!(
-                "commits wait for {number} standby(s), as before; with {by_size} the cluster would survive more losses at once: \
-                 pgctl config set sync_standbys=auto"
+                "\"sync_standbys\" remains {number}, but {by_size} would tolerate more simultaneous \
+                 node failures; consider \"pgctl config set sync_standbys=auto\""
             );
             self.record(at, "more-standbys-could-be-waited-for", text);
         }

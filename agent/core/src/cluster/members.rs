@@ -18,13 +18,13 @@ impl Member {
 impl ClusterState {
     pub(super) fn add_member(&mut self, member: &Member, at: WallTime) -> Outcome {
         if member.name.is_empty() || member.name.len() > 40 {
-            return Err(conflict("bad-name", "a node's name has 1 to 40 characters"));
+            return Err(conflict("bad-name", "a node name must have 1 to 40 characters"));
         }
         if self.member_named(&member.name).is_some() {
             return Err(conflict(
                 "name-taken",
                 format!(
-                    "there is a member {} already: remove it first, or choose another name",
+                    "member \"{}\" already exists; remove it first, or choose another name",
                     member.name
                 ),
             ));
@@ -32,7 +32,11 @@ impl ClusterState {
         let node = NodeId(self.next_node);
         self.next_node = number_after(node)?;
         self.members.insert(node, member.clone());
-        self.record(at, "member-added", format!("{} is node {node}", member.name));
+        self.record(
+            at,
+            "member-added",
+            format!("member \"{}\" was added with node ID {node}", member.name),
+        );
         Ok(Applied::Member { node })
     }
 
@@ -41,7 +45,7 @@ impl ClusterState {
             return Err(conflict(
                 "holder-stays",
                 format!(
-                    "{} is the primary: switch over to another node first",
+                    "node \"{}\" is the primary; switch over to another node first",
                     self.name_of(node)
                 ),
             ));
@@ -53,7 +57,7 @@ impl ClusterState {
             return Err(conflict(
                 "in-synchronous-set",
                 format!(
-                    "{} is in the synchronous set: stop it, or put it into maintenance first",
+                    "node \"{}\" is in the synchronous set; stop it or put it into maintenance first",
                     self.name_of(node)
                 ),
             ));
@@ -67,7 +71,7 @@ impl ClusterState {
             return Err(conflict(
                 "restores-the-cluster",
                 format!(
-                    "{} restores the cluster: pgctl restore --abort first",
+                    "node \"{}\" is running an in-place restore; run \"pgctl restore --abort\" first",
                     self.name_of(node)
                 ),
             ));
@@ -82,7 +86,11 @@ impl ClusterState {
         self.present.remove(&node);
         self.tags.remove(&node);
         self.fenced.remove(&node);
-        self.record(at, "member-removed", format!("{name} was node {node}"));
+        self.record(
+            at,
+            "member-removed",
+            format!("member \"{name}\" with node ID {node} was removed"),
+        );
         Ok(Applied::Done)
     }
 
@@ -93,7 +101,8 @@ impl ClusterState {
                 return Err(conflict(
                     "identity-differs",
                     format!(
-                        "node {old} is {}, not {}: a node keeps its name and kind",
+                        "cannot change the name or kind of node {old}: registered as \"{}\", reported \
+                         as \"{}\"",
                         known.name, member.name
                     ),
                 ));
@@ -101,7 +110,7 @@ impl ClusterState {
             None => {
                 return Err(conflict(
                     "not-a-member",
-                    format!("node {old} is not a member: pgctl member add"),
+                    format!("node {old} is not a member; add it with \"pgctl member add\""),
                 ));
             }
         }
@@ -124,14 +133,14 @@ impl ClusterState {
         let Some(known) = self.members.get_mut(&node) else {
             return Err(conflict(
                 "not-a-member",
-                format!("node {node} is not a member: pgctl member add"),
+                format!("node {node} is not a member; add it with \"pgctl member add\""),
             ));
         };
         if known.name != told.name || known.kind != told.kind {
             return Err(conflict(
                 "identity-differs",
                 format!(
-                    "node {node} is {}, not {}: a node keeps its name and kind",
+                    "cannot change the name or kind of node {node}: registered as \"{}\", reported as \"{}\"",
                     known.name, told.name
                 ),
             ));
@@ -169,7 +178,7 @@ impl ClusterState {
         self.record(
             at,
             "maintenance",
-            format!("{} is {state} maintenance", self.name_of(node)),
+            format!("node \"{}\" is {state} maintenance", self.name_of(node)),
         );
         Ok(Applied::Done)
     }

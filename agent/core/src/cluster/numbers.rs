@@ -10,7 +10,7 @@ pub(super) fn number_after(node: NodeId) -> Result<u64, Rejected> {
     node.0.checked_add(1).ok_or_else(|| {
         conflict(
             "numbers-used-up",
-            format!("no number is left for a member after {node}: the cluster must be founded anew"),
+            format!("no node ID is available after {node}; the cluster must be bootstrapped again"),
         )
     })
 }
@@ -55,7 +55,10 @@ impl ClusterState {
         highest.0.checked_add(self.step()).map(TimelineId).ok_or_else(|| {
             conflict(
                 "timelines-used-up",
-                format!("a node says that its WAL lies on timeline {highest}, and there is none after it: move its data directory away, so that it is copied anew"),
+                format!(
+                    "a node reports timeline {highest}, and no higher timeline ID is available; move \
+                     its data directory away to reinitialize it"
+                ),
             )
         })
     }

@@ -12,7 +12,7 @@ impl ClusterState {
         let Some(from) = self.holder else {
             return Err(conflict(
                 "no-primary",
-                "there is no primary to switch from: pgctl explain says why",
+                "cannot switch over: the cluster has no primary; see \"pgctl explain\"",
             ));
         };
         self.no_restore()?;
@@ -20,7 +20,7 @@ impl ClusterState {
             return Err(conflict(
                 "switchover-running",
                 format!(
-                    "a switchover to {} is under way: wait for it",
+                    "a switchover to node \"{}\" is in progress; wait for it to finish",
                     self.name_of(running.to)
                 ),
             ));
@@ -28,20 +28,20 @@ impl ClusterState {
         if from == to {
             return Err(conflict(
                 "already-primary",
-                format!("{} is the primary already", self.name_of(to)),
+                format!("node \"{}\" is already the primary", self.name_of(to)),
             ));
         }
         match self.members.get(&to) {
             None => {
                 return Err(conflict(
                     "not-a-member",
-                    format!("node {to} is not a member: see pgctl list"),
+                    format!("node {to} is not a member; see \"pgctl list\""),
                 ));
             }
             Some(member) if member.kind == MemberKind::Witness => {
                 return Err(conflict(
                     "witness",
-                    format!("{} is a witness and has no data", member.name),
+                    format!("node \"{}\" is a witness and has no data", member.name),
                 ));
             }
             Some(_) => {}
@@ -59,7 +59,11 @@ impl ClusterState {
         self.record(
             at,
             "switchover-started",
-            format!("from {} to {}", self.name_of(from), self.name_of(to)),
+            format!(
+                "from node \"{}\" to node \"{}\"",
+                self.name_of(from),
+                self.name_of(to)
+            ),
         );
         Ok(Applied::Done)
     }
@@ -89,7 +93,7 @@ impl ClusterState {
         let Some(holder) = self.holder else {
             return Err(conflict(
                 "no-primary",
-                "there is no primary to fail over from: pgctl explain says why",
+                "cannot fail over: the cluster has no primary; see \"pgctl explain\"",
             ));
         };
         self.no_restore()?;
@@ -97,7 +101,8 @@ impl ClusterState {
             return Err(conflict(
                 "already-primary",
                 format!(
-                    "{} holds epoch {} already: start its agent and its server, or choose another node",
+                    "node \"{}\" is already the lease holder of epoch {}; start its agent and \
+                     PostgreSQL, or choose another node",
                     self.name_of(to),
                     self.epoch
                 ),
@@ -107,13 +112,13 @@ impl ClusterState {
             None => {
                 return Err(conflict(
                     "not-a-member",
-                    format!("node {to} is not a member: see pgctl list"),
+                    format!("node {to} is not a member; see \"pgctl list\""),
                 ));
             }
             Some(member) if member.kind == MemberKind::Witness => {
                 return Err(conflict(
                     "witness",
-                    format!("{} is a witness and has no data", member.name),
+                    format!("node \"{}\" is a witness and has no data", member.name),
                 ));
             }
             Some(_) => {}
@@ -125,7 +130,11 @@ impl ClusterState {
             accept_data_loss: accept,
             since: at,
         });
-        self.record(at, "failover-ordered", format!("to {}", self.name_of(to)));
+        self.record(
+            at,
+            "failover-ordered",
+            format!("manual failover to node \"{}\" was requested", self.name_of(to)),
+        );
         Ok(Applied::Done)
     }
 }

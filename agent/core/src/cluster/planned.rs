@@ -44,13 +44,13 @@ impl ClusterState {
         if matches!(target, Some(None | Some(MemberKind::Witness))) {
             return Err(conflict(
                 "not-a-data-node",
-                "a switchover leads to a node with a server: see pgctl list",
+                "the switchover target must be a data node; see \"pgctl list\"",
             ));
         }
         self.planned_switchover = Some(planned.clone());
         let to = planned
             .to
-            .map_or_else(|| "the best node then".to_owned(), |to| self.name_of(to));
+            .map_or_else(|| "the best available standby".to_owned(), |to| self.name_of(to));
         self.record(
             at,
             "switchover-planned",

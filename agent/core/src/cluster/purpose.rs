@@ -27,7 +27,7 @@ pub const KNOWN_TAGS: [KnownTag; 7] = [
     KnownTag {
         name: "nofailover",
         allowed: "true or false",
-        doc: "It is never promoted by itself.",
+        doc: "Excludes the node from automatic promotion.",
         fits: |text| truth(text).is_some(),
     },
     KnownTag {
@@ -39,31 +39,32 @@ pub const KNOWN_TAGS: [KnownTag; 7] = [
     KnownTag {
         name: "nosync",
         allowed: "true or false",
-        doc: "Commits do not wait for it.",
+        doc: "Excludes the node from the synchronous set.",
         fits: |text| truth(text).is_some(),
     },
     KnownTag {
         name: "noloadbalance",
         allowed: "true or false",
-        doc: "Load balancers send no readers to it.",
+        doc: "Excludes the node from read load balancing.",
         fits: |text| truth(text).is_some(),
     },
     KnownTag {
         name: "replicatefrom",
         allowed: "the name of another data node",
-        doc: "It streams from that standby, and from the primary while that one does not stream itself.",
+        doc: "The standby to stream from. While that standby is not streaming, the node streams from the primary.",
         fits: |text| !text.is_empty(),
     },
     KnownTag {
         name: "delay",
-        allowed: "a time such as 30min, 4h or 1d; 0: none",
-        doc: "It replays each commit so much later. It has all WAL, is not promoted by itself, and gets no readers.",
+        allowed: "a duration such as 30min, 4h or 1d; 0: none",
+        doc: "Delays WAL replay. The node receives all WAL, but is excluded from automatic promotion and \
+         read load balancing.",
         fits: |text| milliseconds(text).is_some(),
     },
     KnownTag {
         name: "site",
         allowed: "the name of a site",
-        doc: "Where it stands, for `sync_site`.",
+        doc: "The location of the node, used by `sync_site`.",
         fits: |text| !text.is_empty(),
     },
 ];
@@ -130,7 +131,7 @@ impl ClusterState {
         if self.priority(node) == 0 {
             return Some("has failover_priority = 0");
         }
-        (self.delay_ms(node) > 0).then_some("is late by design (its tag delay)")
+        (self.delay_ms(node) > 0).then_some("is a delayed standby (tag \"delay\")")
     }
 
     /// Whether `node` is a data node that may be promoted by itself.
@@ -219,7 +220,7 @@ impl ClusterState {
         if after.len() > TAGS_MAX {
             return Err(conflict(
                 "too-many-tags",
-                format!("a node has at most {TAGS_MAX} tags"),
+                format!("a node can have at most {TAGS_MAX} tags"),
             ));
         }
         if self.tags.get(&node) == Some(&after) || (after.is_empty() && !self.tags.contains_key(&node)) {
@@ -229,7 +230,8 @@ impl ClusterState {
         let wants = tags.get("replicatefrom").and_then(Option::as_ref);
         if let Some(source) = wants.filter(|_| self.streams_from(node).is_none()) {
             let told = format!(
-                "{} cannot stream from {source}: that is no other data node, or streams from it in turn",
+                "node \"{}\" cannot stream from \"{source}\": the upstream must be another data node \
+                 and must not form a cycle",
                 self.name_of(node)
             );
             match before {
@@ -243,7 +245,7 @@ impl ClusterState {
             .iter()
             .map(|(name, value)| match value {
                 Some(value) => format!("{name} = {value}"),
-                None => format!("{name} as its file says"),
+                None => format!("{name} reset to its node.toml value"),
             })
             .collect();
         self.record(
@@ -259,13 +261,19 @@ fn check(name: &str, value: &str) -> Result<(), super::Rejected> {
     if name.is_empty() || name.len() > TAG_BYTES_MAX || value.len() > TAG_BYTES_MAX {
         return Err(conflict(
             "bad-tag",
-            format!("a tag's name and value have at most {TAG_BYTES_MAX} bytes, and the name at least one"),
+            format!(
+                "a tag name must have 1 to {TAG_BYTES_MAX} bytes, and a tag value at most \
+                 {TAG_BYTES_MAX} bytes"
+            ),
         ));
     }
     match KNOWN_TAGS.iter().find(|known| known.name == name) {
         Some(known) if !(known.fits)(value) => Err(conflict(
             "bad-tag",
-            format!("{name} = {value} is not understood: it must be {}", known.allowed),
+            format!(
+                "invalid value \"{value}\" for tag \"{name}\": expected {}",
+                known.allowed
+            ),
         )),
         _ => Ok(()),
     }

@@ -74,15 +74,17 @@ impl ClusterState {
                     };
                     self.order_restart(order, at)
                 }
-                (RestartAct::Order { .. }, None) => Err(conflict("no-request", "an order needs an id")),
+                (RestartAct::Order { .. }, None) => {
+                    Err(conflict("no-request", "a restart requires a request ID"))
+                }
                 _ => Ok(Applied::Unchanged),
             };
         };
         match act {
             RestartAct::Order { .. } => Err(conflict(
                 "restart-under-way",
-                "servers are being restarted, or will be, by an earlier order: pgctl status shows it, and \
-                 pgctl restart --cancel takes it back",
+                "a restart is already in progress or scheduled; see \"pgctl status\", or run \"pgctl \
+                 restart --cancel\"",
             )),
             RestartAct::Begin { node } if order.turn.is_none() && order.left.contains(node) => {
                 order.turn = Some(*node);
@@ -106,7 +108,7 @@ impl ClusterState {
                 order.turn = None;
                 order.left.remove(node);
                 if order.left.is_empty() {
-                    self.end_restart(true, "every server was restarted, and is back".to_owned(), at);
+                    self.end_restart(true, "all requested servers were restarted".to_owned(), at);
                 }
                 Ok(Applied::Done)
             }
@@ -132,7 +134,7 @@ impl ClusterState {
         if order.left.is_empty() || !order.left.iter().all(is_data) {
             return Err(conflict(
                 "not-a-data-node",
-                "only nodes with a server can be restarted: see pgctl list",
+                "only data nodes can be restarted; see \"pgctl list\"",
             ));
         }
         let names: Vec<String> = order.left.iter().map(|node| self.name_of(*node)).collect();
@@ -160,7 +162,7 @@ impl ClusterState {
         };
         order.turn.take_if(|turn| *turn == node);
         if order.left.remove(&node) && order.left.is_empty() {
-            self.end_restart(true, "every server that is left was restarted".to_owned(), at);
+            self.end_restart(true, "all remaining servers were restarted".to_owned(), at);
         }
     }
 }

@@ -222,7 +222,7 @@ fn bounded(text: &str) -> String {
 fn none_running() -> super::Rejected {
     conflict(
         "no-restore",
-        "no restore of the cluster is under way: pgctl restore --in-place begins one",
+        "no in-place restore is in progress; start one with \"pgctl restore --in-place\"",
     )
 }
 
@@ -233,7 +233,7 @@ impl ClusterState {
             None => Ok(()),
             Some(_) => Err(conflict(
                 "restore-under-way",
-                "a restore of the whole cluster is under way: pgctl restore --commit or --abort first",
+                "an in-place restore is in progress; run \"pgctl restore\" with --commit or --abort first",
             )),
         }
     }
@@ -258,27 +258,24 @@ impl ClusterState {
         at: WallTime,
     ) -> Outcome {
         let Some(id) = request else {
-            return Err(conflict(
-                "no-request",
-                "a restore begins with an operator's request",
-            ));
+            return Err(conflict("no-request", "a restore requires a request ID"));
         };
         if self.restores.running.is_some() {
             return Err(conflict(
                 "restore-under-way",
-                "a restore of the cluster is under way: pgctl restore --status",
+                "an in-place restore is already in progress; see \"pgctl restore --status\"",
             ));
         }
         if self.holder.is_none() || self.system_id.is_none() {
             return Err(conflict(
                 "no-database",
-                "the cluster has no database yet, so there is nothing to restore in place: pgctl restore --into",
+                "cannot restore in place before the cluster is bootstrapped; use \"pgctl restore --into\"",
             ));
         }
         if self.switchover.is_some() || self.failover_order.is_some() {
             return Err(conflict(
                 "order-under-way",
-                "a switchover or an ordered failover is under way: wait for it",
+                "a switchover or manual failover is in progress; wait for it to finish",
             ));
         }
         let name = self.name_of(node);
@@ -286,19 +283,22 @@ impl ClusterState {
             None => {
                 return Err(conflict(
                     "not-a-member",
-                    format!("{name} is not a member: see pgctl list"),
+                    format!("{name} is not a member; see \"pgctl list\""),
                 ));
             }
             Some(member) if member.kind == MemberKind::Witness => {
                 return Err(conflict(
                     "witness",
-                    format!("{name} is a witness and has no data"),
+                    format!("node \"{name}\" is a witness and has no data"),
                 ));
             }
             Some(_) if self.fenced.contains_key(&node) => {
                 return Err(conflict(
                     "fenced-by-hand",
-                    format!("{name} is fenced by hand: pgctl unfence it first, or choose another node"),
+                    format!(
+                        "node \"{name}\" was fenced manually; run \"pgctl unfence {name}\", or choose \
+                         another node"
+                    ),
                 ));
             }
             Some(_) => {}
@@ -318,7 +318,7 @@ impl ClusterState {
         self.record(
             at,
             "restore-begins",
-            format!("of the whole cluster, on {name}; the servers are stopped"),
+            format!("in-place restore started on node \"{name}\"; stopping all servers"),
         );
         Ok(Applied::Done)
     }
@@ -335,7 +335,7 @@ impl ClusterState {
         if !proven || running.epoch != epoch {
             return Err(conflict(
                 "not-stopped",
-                "no majority of the voters has released the primary's epoch yet",
+                "a majority of the voters has not yet released the primary's lease",
             ));
         }
         running.phase = RestorePhase::Restoring;
@@ -344,7 +344,7 @@ impl ClusterState {
         self.record(
             at,
             "restore-stopped",
-            format!("nobody can write any more; {name} sets its data aside and restores"),
+            format!("writes have stopped; node \"{name}\" is setting its data directory aside and restoring"),
         );
         Ok(Applied::Done)
     }
@@ -360,7 +360,7 @@ impl ClusterState {
         let Some(running) = running.filter(|running| running.id == *id && running.round == round) else {
             return Err(conflict(
                 "restore-overtaken",
-                "another target was chosen meanwhile",
+                "the recovery target was changed concurrently",
             ));
         };
         if running.phase != RestorePhase::Restoring {
@@ -374,7 +374,8 @@ impl ClusterState {
             ..reached.clone()
         };
         let text = format!(
-            "at {}, from backup {}; read it, then pgctl restore --commit, --step or --abort",
+            "reached {} from backup \"{}\"; inspect the data, then run \"pgctl restore\" with --commit, \
+             --step or --abort",
             reached.position, reached.backup
         );
         running.reached = Some(reached);
@@ -401,7 +402,10 @@ impl ClusterState {
         if !matches!(running.phase, RestorePhase::Restoring | RestorePhase::Inspecting) {
             return Err(conflict(
                 "not-inspecting",
-                format!("the restore is {}: pgctl restore --status", running.phase.name()),
+                format!(
+                    "cannot change the recovery target in phase \"{}\"; see \"pgctl restore --status\"",
+                    running.phase.name()
+                ),
             ));
         }
         let before = std::mem::replace(&mut running.target, target.clone());
@@ -410,7 +414,7 @@ impl ClusterState {
         running.round = running.round.saturating_add(1);
         running.phase = RestorePhase::Restoring;
         running.trouble = None;
-        self.record(at, "restore-steps", "to another target".to_owned());
+        self.record(at, "restore-steps", "recovering to a new target".to_owned());
         Ok(Applied::Done)
     }
 
@@ -423,7 +427,8 @@ impl ClusterState {
             return Err(conflict(
                 "not-inspecting",
                 format!(
-                    "the restore is {}, and only what has been reached can be committed: pgctl restore --status",
+                    "cannot commit the restore in phase \"{}\": recovery must be paused at its target; \
+                     see \"pgctl restore --status\"",
                     running.phase.name()
                 ),
             ));
@@ -432,7 +437,7 @@ impl ClusterState {
         self.record(
             at,
             "restore-commits",
-            "what was written after its target is given up".to_owned(),
+            "transactions after the recovery target are discarded".to_owned(),
         );
         Ok(Applied::Done)
     }
@@ -440,7 +445,10 @@ impl ClusterState {
     fn abort_restore(&mut self, why: &str, at: WallTime) -> Outcome {
         let running = self.restores.running.take().ok_or_else(none_running)?;
         let name = self.name_of(running.node);
-        let message = format!("aborted: {}; {name} puts its old data back", bounded(why));
+        let message = format!(
+            "aborted: {}; node \"{name}\" reverts to its previous data directory",
+            bounded(why)
+        );
         self.end_restore(&running, false, message, at);
         Ok(Applied::Done)
     }
@@ -476,14 +484,14 @@ impl ClusterState {
                 position: position.unwrap_or_default(),
             });
             let message = format!(
-                "{} is the primary of epoch {} on timeline {}, at {}",
+                "node \"{}\" is the primary of epoch {} on timeline {}, restored to {}",
                 self.name_of(change.to),
                 self.epoch,
                 self.timeline,
                 position.unwrap_or_default()
             );
             self.end_restore(&running, true, message, change.at);
-            let why = "the cluster was restored: what is written from now on needs a backup of the line that begins";
+            let why = "the cluster was restored, and the new timeline needs a base backup";
             self.order_duty(super::DutyKind::Backup, why, change.at);
             return;
         }

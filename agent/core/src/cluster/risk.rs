@@ -331,7 +331,8 @@ mod tests {
         held_back.members.get_mut(&N2).expect("a member").nofailover = true;
         let unfit = choose(&held_back).expect_err("nobody is left");
         assert!(
-            unfit.found.contains("n2 is marked nofailover") && unfit.found.contains("n3 is in maintenance")
+            unfit.found.contains("\"n2\" is marked nofailover")
+                && unfit.found.contains("\"n3\" is in maintenance")
         );
     }
 

@@ -5,6 +5,7 @@
 
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
+use crate::units::Size;
 use serde::{Deserialize, Serialize};
 
 /// The most steps that a rollout may have.
@@ -340,12 +341,12 @@ impl RolloutPlan {
     /// Why it cannot be kept in the replicated state.
     pub(super) fn too_large(&self) -> Option<String> {
         if self.steps.is_empty() {
-            return Some("it has no statement: nothing is to be done".to_owned());
+            return Some("the script contains no statements".to_owned());
         }
         if self.steps.len() > ROLLOUT_STEPS_MAX {
             let count = self.steps.len();
             return Some(format!(
-                "it has {count} steps, {ROLLOUT_STEPS_MAX} are allowed: split the script"
+                "the rollout has {count} steps (limit: {ROLLOUT_STEPS_MAX}); split the script"
             ));
         }
         let class = |class: &StepClass| match class {
@@ -372,8 +373,13 @@ impl RolloutPlan {
         });
         let cancelled = texts(&self.cancel_only.roles) + texts(&self.cancel_only.applications);
         let bytes = self.name.len() + self.database.len() + cancelled + steps.sum::<usize>();
-        (bytes > ROLLOUT_BYTES_MAX)
-            .then(|| format!("it holds {bytes} bytes, {ROLLOUT_BYTES_MAX} are allowed: split the script"))
+        (bytes > ROLLOUT_BYTES_MAX).then(|| {
+            format!(
+                "the rollout plan is too large ({}, limit: {}); split the script",
+                Size(bytes as u64),
+                Size(ROLLOUT_BYTES_MAX as u64)
+            )
+        })
     }
 }
 

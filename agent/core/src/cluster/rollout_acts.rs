@@ -21,7 +21,7 @@ impl ClusterState {
                 RolloutPhase::Paused => Ok(None),
                 phase => Err(conflict(
                     "not-running",
-                    format!("the rollout is {}", phase.name()),
+                    format!("the rollout is in phase \"{}\"", phase.name()),
                 )),
             }),
             RolloutAct::Resume { id } => self.direct_rollout(id, at, |rollout| match rollout.phase {
@@ -29,7 +29,10 @@ impl ClusterState {
                     Ok(Some((RolloutPhase::Running, "resumed by an operator")))
                 }
                 RolloutPhase::Running => Ok(None),
-                phase => Err(conflict("not-paused", format!("the rollout is {}", phase.name()))),
+                phase => Err(conflict(
+                    "not-paused",
+                    format!("the rollout is in phase \"{}\"", phase.name()),
+                )),
             }),
             RolloutAct::Abort { id, undo } => {
                 let undo = *undo;
@@ -90,7 +93,7 @@ impl ClusterState {
                 id,
                 *epoch,
                 RolloutPhase::Done,
-                "every step is done",
+                "all steps completed",
                 fingerprint,
                 at,
             ),
@@ -102,7 +105,7 @@ impl ClusterState {
 
     fn start_rollout(&mut self, request: Option<&RequestId>, plan: &RolloutPlan, at: WallTime) -> Outcome {
         let Some(request) = request else {
-            return Err(conflict("no-request-id", "a rollout needs the id of its request"));
+            return Err(conflict("no-request-id", "a rollout requires a request ID"));
         };
         if let Some(why) = plan.too_large() {
             return Err(conflict("bad-rollout", why));
@@ -110,7 +113,7 @@ impl ClusterState {
         if let Some(current) = &self.rollouts.current {
             if !current.phase.ended() {
                 let message = format!(
-                    "the rollout of {} is {}: wait for it, or `pgctl ddl abort`",
+                    "rollout \"{}\" is in phase \"{}\"; wait for it to finish, or run \"pgctl ddl abort\"",
                     current.plan.name,
                     current.phase.name()
                 );
@@ -129,7 +132,12 @@ impl ClusterState {
             since: at,
             ..Rollout::default()
         });
-        let text = format!("{}: {} steps in {}", plan.name, plan.steps.len(), plan.database);
+        let text = format!(
+            "{}: {} steps in database \"{}\"",
+            plan.name,
+            plan.steps.len(),
+            plan.database
+        );
         self.record(at, "rollout-started", text);
         Ok(Applied::Done)
     }
@@ -142,7 +150,7 @@ impl ClusterState {
             .ok_or_else(|| {
                 conflict(
                     "no-such-rollout",
-                    "that rollout is not the current one: see `pgctl ddl status`",
+                    "the specified rollout is not the current one; see \"pgctl ddl status\"",
                 )
             })
     }
@@ -173,7 +181,7 @@ impl ClusterState {
         change: impl FnOnce(&mut Rollout) -> Outcome,
     ) -> Outcome {
         if epoch != self.epoch || self.holder.is_none() {
-            return Err(conflict("epoch-is-over", format!("epoch {epoch} is over")));
+            return Err(conflict("epoch-is-over", format!("epoch {epoch} has ended")));
         }
         change(self.current_rollout(id)?)
     }
@@ -258,11 +266,11 @@ impl ClusterState {
             // Agents of level 0 do not know the word, and have to come to the same state.
             Some(lost) if taken_back && self.level > 0 => {
                 let text =
-                    format!("{lost} steps were taken back: a later part of their statement was refused");
+                    format!("{lost} steps were reverted: a later part of their statement was rejected");
                 self.record(at, "rollout-steps-taken-back", text);
             }
             Some(lost) => {
-                let text = format!("a failover has lost {lost} steps that were done; they are done again");
+                let text = format!("{lost} completed steps were lost in a failover and will be repeated");
                 self.record(at, "rollout-steps-lost", text);
             }
             None => {}
@@ -301,7 +309,7 @@ impl ClusterState {
 }
 
 fn overtaken() -> Rejected {
-    conflict("rollout-overtaken", "the rollout has moved on meanwhile")
+    conflict("rollout-overtaken", "the rollout state was changed concurrently")
 }
 
 fn intend(rollout: &mut Rollout, step: u32, epoch: Epoch, node: NodeId) -> Outcome {
@@ -320,7 +328,7 @@ fn intend(rollout: &mut Rollout, step: u32, epoch: Epoch, node: NodeId) -> Outco
 
 fn abort(rollout: &Rollout, undo: bool) -> Result<Option<(RolloutPhase, &'static str)>, Rejected> {
     if rollout.phase.ended() {
-        let message = format!("the rollout is {}", rollout.phase.name());
+        let message = format!("the rollout is in phase \"{}\"", rollout.phase.name());
         return Err(conflict("not-running", message));
     }
     if undo {
@@ -333,7 +341,7 @@ fn abort(rollout: &Rollout, undo: bool) -> Result<Option<(RolloutPhase, &'static
             .position(|step| !step.can_be_undone());
         if let Some(stuck) = stuck {
             let message = format!(
-                "step {} cannot be undone: {}; abort without undoing, or go on",
+                "step {} cannot be undone: {}; abort without undoing, or continue the rollout",
                 stuck + 1,
                 rollout.plan.steps[stuck].title()
             );
@@ -344,9 +352,9 @@ fn abort(rollout: &Rollout, undo: bool) -> Result<Option<(RolloutPhase, &'static
         return Ok(None);
     }
     let message = if undo {
-        "is being undone"
+        "undo in progress"
     } else {
-        "is being aborted"
+        "abort in progress"
     };
     Ok(Some((RolloutPhase::Aborting { undo }, message)))
 }

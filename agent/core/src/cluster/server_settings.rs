@@ -81,7 +81,7 @@ impl ServerSettings {
             if name.is_empty() || !name.chars().all(plain) {
                 return refused(
                     format!("{PARAMETERS}{name}"),
-                    "a parameter's name has letters, digits, `_` and `.` only",
+                    "a parameter name can contain only letters, digits, \"_\" and \".\"",
                 );
             }
             if value.contains(['\n', '\r', '\0']) {
@@ -93,14 +93,15 @@ impl ServerSettings {
         }
         for (key, lines) in [(HBA, &self.hba), (IDENT, &self.ident)] {
             if lines.iter().any(|line| line.contains(['\n', '\r', '\0'])) {
-                return refused(key.to_owned(), "each rule must be one line");
+                return refused(key.to_owned(), "each entry must be one line");
             }
         }
         let bytes: usize = self.named().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > BYTES_MAX {
             return refused(
                 SHORT.trim_end_matches('.').to_owned(),
-                "all of it together must be at most 64 KiB: a node's postgres.hba can name files (include)",
+                "parameters and entries must not exceed 64 KiB in total; use include directives in a \
+                 node's \"postgres.hba\"",
             );
         }
         Ok(())

@@ -205,11 +205,12 @@ impl Default for Settings {
 pub enum SettingsError {
     /// The lease would not be safe, or would not live.
     #[error(
-        "the timing breaks \"{rule}\": {arithmetic}; choose a profile (lan-fast, default, wan) or raise promise_ms"
+        "invalid lease timing: {rule} ({arithmetic}); choose a profile (lan-fast, default, wan) or \
+         increase \"promise_ms\""
     )]
     Timing { rule: String, arithmetic: String },
     /// A schedule is none.
-    #[error("{key} = \"{value}\" is no schedule: {error}")]
+    #[error("invalid schedule \"{value}\" for setting \"{key}\": {error}")]
     Schedule {
         key: &'static str,
         value: String,

@@ -93,7 +93,7 @@ pub enum SiteAct {
 fn not_following() -> Rejected {
     conflict(
         "follows-nobody",
-        "this cluster follows no other site: pgctl site follow begins it",
+        "this cluster is not a standby cluster; use \"pgctl site follow\" to make it one",
     )
 }
 
@@ -118,7 +118,7 @@ impl ClusterState {
         if self.level < UPGRADE_LEVEL {
             return Err(conflict(
                 "not-understood-by-all",
-                "not every agent can follow another site yet: update the ones that `pgctl status` names",
+                "some agents do not support standby clusters; upgrade the agents listed by \"pgctl status\"",
             ));
         }
         if let Some(following) = &mut self.following {
@@ -126,27 +126,28 @@ impl ClusterState {
             if following.phase == SitePhase::TakingOver {
                 following.phase = SitePhase::Following;
             }
-            self.record(at, "site-changed", format!("this cluster follows {site}"));
+            self.record(at, "site-changed", format!("the source cluster is now {site}"));
             return Ok(Applied::Done);
         }
         self.no_restore()?;
         if self.switchover.is_some() || self.failover_order.is_some() {
             return Err(conflict(
                 "order-under-way",
-                "a switchover or an ordered failover is under way: wait for it",
+                "a switchover or manual failover is in progress; wait for it to finish",
             ));
         }
         if self.upgrade.is_some() {
             return Err(conflict(
                 "upgrade-under-way",
-                "a major upgrade belongs to this cluster: pgctl upgrade abort or finish, and remove the old cluster, first",
+                "this cluster is part of a major upgrade; first run \"pgctl upgrade abort\", or run \
+                 \"pgctl upgrade finish\" and remove the old cluster",
             ));
         }
         if self.holder.is_none() {
             return Err(conflict(
                 "no-primary-yet",
-                "the database is being created: a cluster that shall follow from its first start has cluster.follows in its \
-                 nodes' files",
+                "the cluster is still bootstrapping; to bootstrap a standby cluster, set \
+                 \"cluster.follows\" in node.toml on each node",
             ));
         }
         self.following = Some(Following {
@@ -157,7 +158,7 @@ impl ClusterState {
         self.record(
             at,
             "site-follows",
-            format!("the primary shuts down, and the cluster follows {site}"),
+            format!("shutting down the primary to become a standby cluster of {site}"),
         );
         Ok(Applied::Done)
     }
@@ -171,12 +172,12 @@ impl ClusterState {
         if !proven {
             return Err(conflict(
                 "not-stopped",
-                "no majority of the voters has released the primary's epoch yet",
+                "a majority of the voters has not yet released the primary's lease",
             ));
         }
         following.phase = SitePhase::Following;
         let text = format!(
-            "nobody can write here any more; the cluster follows {}",
+            "writes have stopped; this cluster is now a standby cluster of {}",
             following.site
         );
         // It has everything that was written here.
@@ -199,7 +200,7 @@ impl ClusterState {
         if !self.members.get(&node).is_some_and(has_data) {
             return Err(conflict(
                 "not-a-data-node",
-                "only a data node can stream from there",
+                "only a data node can stream from the source cluster",
             ));
         }
         if self.creator == Some(node) {
@@ -207,7 +208,7 @@ impl ClusterState {
         }
         self.creator = Some(node);
         let text = format!(
-            "{} streams from the other site, and the others from it",
+            "node \"{}\" streams from the source cluster and is the upstream of the other nodes",
             self.name_of(node)
         );
         self.record(at, "site-led", text);
@@ -223,20 +224,20 @@ impl ClusterState {
             SitePhase::Following => {
                 return Err(conflict(
                     "no-database",
-                    "no node has a copy of the other site's database yet: pgctl list",
+                    "no node has copied the source cluster yet; see \"pgctl list\"",
                 ));
             }
             SitePhase::Stopping => {
                 return Err(conflict(
                     "still-stopping",
-                    "this cluster's own primary has not shut down yet: wait for it",
+                    "this cluster's primary is still shutting down; wait for it to stop",
                 ));
             }
         }
         self.record(
             at,
             "site-takes-over",
-            "nothing more is received from the other site".to_owned(),
+            "stopping replication from the source cluster for promotion".to_owned(),
         );
         Ok(Applied::Done)
     }
@@ -247,7 +248,10 @@ impl ClusterState {
             self.record(
                 at,
                 "site-left",
-                format!("this cluster follows {} no more", following.site),
+                format!(
+                    "this cluster is no longer a standby cluster of {}",
+                    following.site
+                ),
             );
         }
     }

@@ -1,6 +1,7 @@
 //! How many standbys a commit waits for, and which losses the cluster survives with that.
 
 use super::{ClusterState, Settings, SyncMode};
+use crate::units::Size;
 
 /// `sync_standbys = auto`, as it is stored: the number follows the number of data nodes.
 pub const AUTO: u32 = 0;
@@ -38,13 +39,14 @@ impl ClusterState {
     #[must_use]
     pub fn survives(&self, settings: &Settings) -> String {
         let Some(rule) = self.sync_rule() else {
-            return "There is no primary yet, and so nothing to lose.".to_owned();
+            return "The cluster has no primary yet.".to_owned();
         };
         let primary = self.name_of(rule.primary);
         if settings.sync_mode == SyncMode::Async {
             return format!(
-                "When {primary} is lost, another node takes over if it is at most {} bytes behind, and what it lacks is lost.",
-                settings.max_lag_bytes
+                "If {primary} fails, a standby that is at most {} behind is promoted. Commits that it \
+                 has not received are lost.",
+                Size(settings.max_lag_bytes)
             );
         }
         let changed = settings.sync_mode != self.settings.sync_mode
@@ -61,21 +63,22 @@ impl ClusterState {
         let at_once = usize::try_from(k).unwrap_or(usize::MAX).min(voters_to_spare);
         if k == 0 || heirs.count() == 0 {
             return format!(
-                "When {primary} is lost, nobody takes over by itself: no standby that may is bound to have every commit."
+                "If {primary} fails, automatic failover is unavailable: no eligible standby is \
+                 guaranteed to have every commit."
             );
         }
         match at_once {
             0 => format!(
-                "When {primary} is lost, nobody takes over by itself: {agents} agents have no majority without one of them; \
-                 add a witness."
+                "If {primary} fails, automatic failover is unavailable: a cluster of {agents} agents \
+                 loses its majority when one fails. Add a witness."
             ),
             1 => format!(
                 "The cluster survives the loss of any one node, {primary} included: another takes over, and no acknowledged \
                  commit is lost."
             ),
             _ => format!(
-                "The cluster survives the loss of any {at_once} nodes at once, {primary} included: another takes over, and no \
-                 acknowledged commit is lost."
+                "The cluster survives the simultaneous loss of any {at_once} nodes, {primary} included: \
+                 another takes over, and no acknowledged commit is lost."
             ),
         }
     }
@@ -145,18 +148,18 @@ mod tests {
     #[test]
     fn the_sentence_tells_what_can_be_lost() {
         let told = |state: &ClusterState| state.survives(&state.settings);
-        assert!(told(&cluster(5, 0, 2)).contains("any 2 nodes at once, n1 included"));
+        assert!(told(&cluster(5, 0, 2)).contains("any 2 nodes, n1 included"));
         assert!(told(&cluster(3, 0, 1)).contains("any one node, n1 included"));
-        assert!(told(&cluster(2, 0, 1)).contains("add a witness"));
+        assert!(told(&cluster(2, 0, 1)).contains("witness"));
         assert!(told(&cluster(2, 1, 1)).contains("any one node"));
-        assert!(told(&cluster(3, 0, 0)).contains("nobody takes over by itself"));
+        assert!(told(&cluster(3, 0, 0)).contains("no eligible standby"));
         let mut held = cluster(2, 1, 1);
         held.members.get_mut(&NodeId(2)).expect("a member").nofailover = true;
-        assert!(told(&held).contains("nobody takes over by itself"));
+        assert!(told(&held).contains("no eligible standby"));
         let asynchronous = Settings {
             sync_mode: SyncMode::Async,
             ..Settings::default()
         };
-        assert!(cluster(3, 0, 1).survives(&asynchronous).contains("bytes behind"));
+        assert!(cluster(3, 0, 1).survives(&asynchronous).contains("B behind"));
     }
 }

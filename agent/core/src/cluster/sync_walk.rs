@@ -9,7 +9,7 @@ impl ClusterState {
         if rule.epoch != self.epoch || Some(rule.primary) != self.holder || self.sync.last() != Some(after) {
             return Err(conflict(
                 "sync-walk-overtaken",
-                "the synchronous set has changed meanwhile",
+                "the synchronous set was changed concurrently",
             ));
         }
         if self.sync.last() == Some(rule) {
@@ -20,11 +20,16 @@ impl ClusterState {
             self.walks += 1;
         }
         let text = if rule.k == 0 {
-            "no standby is left in sync: commits wait for nobody, and no failover happens by itself"
+            "no synchronous standby is left: commits do not wait for replication, and automatic \
+             failover is unavailable"
                 .to_owned()
         } else {
             let members: Vec<String> = rule.members.iter().map(|node| self.name_of(*node)).collect();
-            format!("any {} of {} shall acknowledge", rule.k, members.join(", "))
+            format!(
+                "changing synchronous standbys to ANY {} ({})",
+                rule.k,
+                members.join(", ")
+            )
         };
         self.record(
             at,
@@ -49,7 +54,7 @@ impl ClusterState {
         if self.sync.last() != Some(rule) || rule.epoch != self.epoch || !of_this_change {
             return Err(conflict(
                 "sync-walk-overtaken",
-                "the synchronous set has changed meanwhile",
+                "the synchronous set was changed concurrently",
             ));
         }
         if self.sync.len() == 1 {

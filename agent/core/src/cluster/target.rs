@@ -9,7 +9,7 @@ pub const TARGET_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// Why a node cannot be the target of a switchover.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{found}; {next}")]
+#[error("{found}. {next}")]
 pub struct Unfit {
     /// A stable kebab-case id.
     pub id: &'static str,
@@ -40,46 +40,46 @@ pub fn fit_for_switchover<'a>(
         return Err(unfit(
             "not-a-member",
             format!("{name} is not a member"),
-            "choose a node of `pgctl list`",
+            "Choose a node from \"pgctl list\".",
         ));
     };
     if member.kind == MemberKind::Witness {
         return Err(unfit(
             "witness",
-            format!("{name} is a witness and has no data"),
-            "choose a data node",
+            format!("node \"{name}\" is a witness and has no data"),
+            "Choose a data node.",
         ));
     }
     if state.fenced.contains_key(&target) {
         return Err(unfit(
             "fenced-by-hand",
-            format!("{name} is fenced by hand"),
-            "pgctl unfence it first, or choose another node",
+            format!("node \"{name}\" was fenced manually"),
+            "Run \"pgctl unfence NODE\" first, or choose another node.",
         ));
     }
     if state.holder == Some(target) {
         return Err(unfit(
             "already-primary",
-            format!("{name} is the primary already"),
-            "choose another node",
+            format!("node \"{name}\" is already the primary"),
+            "Choose another node.",
         ));
     }
     if state.settings.sync_mode != SyncMode::Async && !state.may_be_waited_for(target) {
         return Err(unfit(
             "not-in-the-synchronous-set",
-            format!("by its tags no commit waits for {name}, so it may lack some"),
-            "take `nosync` back first (pgctl member tag NODE --unset nosync), or choose another node",
+            format!("node \"{name}\" may lack commits: its tags exclude it from the synchronous set"),
+            "Run \"pgctl member tag NODE --unset nosync\" first, or choose another node.",
         ));
     }
     if age(target).is_none_or(|age| age > TARGET_MAX_AGE) {
         let since = age(target).map_or_else(
-            || "never reported".to_owned(),
+            || "has never reported".to_owned(),
             |age| format!("last reported {} s ago", age.as_secs()),
         );
         return Err(unfit(
             "target-is-gone",
-            format!("{name} {since}"),
-            "start its agent, or choose another node",
+            format!("node \"{name}\" {since}"),
+            "Start the node's agent, or choose another node.",
         ));
     }
     let pg = view
@@ -89,8 +89,8 @@ pub fn fit_for_switchover<'a>(
     let Some(Server::Standby(standby)) = pg.map(|pg| &pg.server) else {
         return Err(unfit(
             "target-is-no-standby",
-            format!("{name}'s server is not a running standby"),
-            "see `pgctl explain` for what it waits for, or choose another node",
+            format!("node \"{name}\" is not running as a standby"),
+            "Run \"pgctl explain\" to see why, or choose another node.",
         ));
     };
     if !standby
@@ -100,8 +100,8 @@ pub fn fit_for_switchover<'a>(
     {
         return Err(unfit(
             "target-does-not-stream",
-            format!("{name} does not stream from the primary"),
-            "wait until it does (pgctl list), or choose another node",
+            format!("node \"{name}\" is not streaming from the primary"),
+            "Wait until \"pgctl list\" shows the node as streaming, or choose another node.",
         ));
     }
     Ok(standby)
@@ -126,11 +126,13 @@ pub fn keeps_all_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -
         Some(missing) => Err(Unfit {
             id: "lacks-logical-slots",
             found: format!(
-                "{} has no copies of the logical slots {} yet: their readers would lose their place",
+                "node \"{}\" lacks logical replication slots ({}): promoting it would lose their positions",
                 state.name_of(node),
                 missing.names.join(", ")
             ),
-            next: "wait until it has (pgctl explain), choose another node, or add --lose-slots".to_owned(),
+            next: "Wait for the slots to be copied (see \"pgctl explain\"), choose another node, or add \
+             --lose-slots."
+                .to_owned(),
         }),
     }
 }
@@ -155,13 +157,13 @@ pub fn choose_target(
     {
         let in_set = rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&node));
         if let Some(why) = state.held_back(node) {
-            refused.push(format!("{} {why}", member.name));
+            refused.push(format!("node \"{}\" {why}", member.name));
         } else if state.fenced.contains_key(&node) {
-            refused.push(format!("{} is fenced by hand", member.name));
+            refused.push(format!("node \"{}\" was fenced manually", member.name));
         } else if state.maintenance.contains(&node) {
-            refused.push(format!("{} is in maintenance", member.name));
+            refused.push(format!("node \"{}\" is in maintenance", member.name));
         } else if !in_set && state.settings.sync_mode != SyncMode::Async {
-            refused.push(format!("{} is not in the synchronous set", member.name));
+            refused.push(format!("node \"{}\" is not in the synchronous set", member.name));
         } else {
             match fit_for_switchover(state, view, &age, node) {
                 Ok(standby) => fit.push((
@@ -185,6 +187,6 @@ pub fn choose_target(
             } else {
                 refused.join("; ")
             },
-            next: "name one with --to, or see `pgctl explain`".to_owned(),
+            next: "Specify a target with --to, or check \"pgctl explain\".".to_owned(),
         })
 }

@@ -197,7 +197,7 @@ impl Upgrade {
             UpgradePhase::Switched | UpgradePhase::Finishing | UpgradePhase::Finished
         );
         let why = format!(
-            "the old cluster serves until `pgctl upgrade cutover`; this one is version {}",
+            "this PostgreSQL {} cluster does not accept clients until \"pgctl upgrade cutover\"",
             self.to
         );
         Admission {
@@ -230,14 +230,17 @@ impl Upgrade {
 }
 
 pub(super) fn not_now(needed: &str, phase: UpgradePhase) -> super::Rejected {
-    let message = format!("that can be ordered {needed}; it is {}", phase.name());
+    let message = format!(
+        "this command is allowed only {needed}; the upgrade is in phase \"{}\"",
+        phase.name()
+    );
     conflict("not-in-this-phase", message)
 }
 
 pub(super) fn no_upgrade() -> super::Rejected {
     conflict(
         "no-upgrade",
-        "no upgrade is under way: pgctl upgrade start begins one",
+        "no upgrade is in progress; start one with \"pgctl upgrade start\"",
     )
 }
 
@@ -251,7 +254,7 @@ impl ClusterState {
         if self.level < UPGRADE_LEVEL {
             return Err(conflict(
                 "not-understood-by-all",
-                "not every agent knows upgrades yet: update the ones that `pgctl status` names",
+                "some agents do not support major upgrades; upgrade the agents listed by \"pgctl status\"",
             ));
         }
         match act {
@@ -265,14 +268,12 @@ impl ClusterState {
             } => {
                 self.no_restore()?;
                 let Some(id) = request else {
-                    return Err(conflict(
-                        "no-request",
-                        "an upgrade begins with an operator's request",
-                    ));
+                    return Err(conflict("no-request", "an upgrade requires a request ID"));
                 };
                 if let Some(running) = &self.upgrade {
                     let message = format!(
-                        "an upgrade to {} is {}: pgctl upgrade status",
+                        "an upgrade to PostgreSQL {} is already in phase \"{}\"; see \"pgctl upgrade \
+                         status\"",
                         running.to,
                         running.phase.name()
                     );
@@ -312,7 +313,7 @@ impl ClusterState {
                 if *epoch != self.epoch || *turn != self.clients.turn {
                     return Err(conflict(
                         "upgrade-moved-on",
-                        "the cluster has changed since this step was begun: it is looked at again",
+                        "the cluster state changed after this step started; the step will be reevaluated",
                     ));
                 }
                 self.reach(id, *phase, at)
@@ -329,7 +330,7 @@ impl ClusterState {
                     self.record(
                         at,
                         "clients-moved",
-                        format!("nobody could write for {pause} ms{more}"),
+                        format!("writes were unavailable for {pause} ms{more}"),
                     );
                 }
                 let upgrade = self.upgrade_of(id)?;
@@ -347,7 +348,11 @@ impl ClusterState {
                     return Err(no_upgrade());
                 }
                 self.upgrade = None;
-                self.record(at, "upgrade-given-up", "nothing of it is left".to_owned());
+                self.record(
+                    at,
+                    "upgrade-given-up",
+                    "the upgrade was aborted and cleaned up".to_owned(),
+                );
                 Ok(Applied::Done)
             }
         }
@@ -370,7 +375,7 @@ impl ClusterState {
         let (fits, needed) = match order {
             UpgradeOrder::Cutover => (
                 upgrade.phase == Following,
-                "while the new cluster follows this one",
+                "while the new cluster replicates from this one",
             ),
             UpgradeOrder::Rollback => (upgrade.phase == Switched, "after a cutover"),
             UpgradeOrder::Finish => (upgrade.phase == Switched, "after a cutover"),
@@ -396,7 +401,11 @@ impl ClusterState {
     fn reach(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
         let upgrade = self.upgrade_of(id)?;
         if !upgrade.may_reach(phase) {
-            let message = format!("{} does not follow {}", phase.name(), upgrade.phase.name());
+            let message = format!(
+                "the upgrade cannot enter phase \"{}\" from phase \"{}\"",
+                phase.name(),
+                upgrade.phase.name()
+            );
             return Err(conflict("no-such-step", message));
         }
         self.enter(id, phase, at)
@@ -439,9 +448,9 @@ impl ClusterState {
             .map_or_else(String::new, |why| format!(": {why}"));
         let refused = match phase {
             UpgradePhase::CuttingOver => {
-                Some(format!("clients are being led to the new cluster, version {to}"))
+                Some(format!("cutover to the PostgreSQL {to} cluster is in progress"))
             }
-            UpgradePhase::Switched => Some(format!("the new cluster, version {to}, serves instead")),
+            UpgradePhase::Switched => Some(format!("this cluster was replaced by a PostgreSQL {to} cluster")),
             UpgradePhase::Following => None,
             UpgradePhase::Aborting if in_place => None,
             _ => refused_now,

@@ -97,7 +97,8 @@ impl ClusterState {
         if order == UpgradeOrder::Rollback && alone && upgrade.transfer.is_some_and(Transfer::takes_files) {
             return Err(conflict(
                 "no-way-back",
-                "the new version has written to the files of the only node that had the old one: there is no way back, and pgctl upgrade finish ends the upgrade",
+                "cannot roll back: the new version has modified the only copy of the old data files; \
+                 run \"pgctl upgrade finish\" to complete the upgrade",
             ));
         }
         let next = match (order, phase) {
@@ -112,13 +113,13 @@ impl ClusterState {
             (UpgradeOrder::Pause | UpgradeOrder::Resume, _) => {
                 return Err(conflict(
                     "nothing-to-pause",
-                    "nothing is copied before the cutover of an upgrade by pg_upgrade",
+                    "cannot pause or resume an upgrade with pg_upgrade: no data is copied before the cutover",
                 ));
             }
             (UpgradeOrder::Cutover, _) => {
-                return Err(not_now("once pg_upgrade has found nothing in its way", phase));
+                return Err(not_now("after the pg_upgrade checks have passed", phase));
             }
-            (UpgradeOrder::Abort, _) => return Err(not_now("before the new version serves", phase)),
+            (UpgradeOrder::Abort, _) => return Err(not_now("before the new cluster serves clients", phase)),
             (UpgradeOrder::Rollback | UpgradeOrder::Finish, _) => {
                 return Err(not_now("after a cutover", phase));
             }
@@ -139,7 +140,7 @@ impl ClusterState {
         if !proven {
             return Err(conflict(
                 "not-stopped",
-                "no majority of the voters has released the primary's epoch yet",
+                "a majority of the voters has not yet released the primary's lease",
             ));
         }
         self.enter(id, UpgradePhase::Converting, at)

@@ -4,6 +4,7 @@ use super::{Endpoint, HealthSnapshot, Instants, Query};
 use crate::cluster::MemberKind;
 use crate::pg::Lsn;
 use crate::reason::Reason;
+use crate::units::{Size, Span};
 use crate::view::{PrimaryView, Server, StandbyView};
 use std::time::Duration;
 
@@ -95,18 +96,15 @@ impl<'a> Facts<'a> {
             return Err(shut(
                 ID,
                 if self.is_witness() {
-                    "a witness has no server"
+                    "a witness does not run PostgreSQL"
                 } else {
-                    "no look was taken yet"
+                    "the server has not been probed yet"
                 },
             ));
         };
         let age = self.now.mono.since(probe.at);
         if age > self.max_age() {
-            return Err(shut(
-                ID,
-                format!("the server was last looked at {} ms ago", age.as_millis()),
-            ));
+            return Err(shut(ID, format!("the server was last probed {} ago", Span(age))));
         }
         Ok(&probe.pg.server)
     }
@@ -131,7 +129,7 @@ impl<'a> Facts<'a> {
         if !self.snapshot.gate_open {
             return Err(shut(
                 "client-gate-is-open",
-                "no row of this epoch is acknowledged by the synchronous set yet",
+                "the synchronous set has not yet confirmed a write in this epoch",
             ));
         }
         if self.running_primary()?.read_only {
@@ -144,7 +142,7 @@ impl<'a> Facts<'a> {
         const ID: &str = "lease-is-held";
         let state = &self.snapshot.state;
         if self.snapshot.fencing {
-            return Err(shut("not-fencing", "this node is ending its server"));
+            return Err(shut("not-fencing", "this node is fencing its server"));
         }
         let Some(left) = self.lease_left() else {
             let holder = state
@@ -156,7 +154,10 @@ impl<'a> Facts<'a> {
         if left <= margin {
             return Err(shut(
                 ID,
-                format!("the lease has {} ms left, too few to serve", left.as_millis()),
+                format!(
+                    "the lease expires in {} ms, too soon to accept clients",
+                    left.as_millis()
+                ),
             ));
         }
         Ok(())
@@ -167,10 +168,16 @@ impl<'a> Facts<'a> {
         const ID: &str = "receives-from-another-site";
         let state = &self.snapshot.state;
         match state.creator {
-            _ if !state.follows_another_site() => Err(shut(ID, "this cluster follows no other one")),
+            _ if !state.follows_another_site() => Err(shut(ID, "this cluster is not a standby cluster")),
             Some(lead) if lead == self.snapshot.node => self.standby(),
-            Some(lead) => Err(shut(ID, format!("{} does", state.name_of(lead)))),
-            None => Err(shut(ID, "no node does yet")),
+            Some(lead) => Err(shut(
+                ID,
+                format!("node \"{}\" is the standby leader", state.name_of(lead)),
+            )),
+            None => Err(shut(
+                ID,
+                "no node has been chosen to stream from the source cluster yet",
+            )),
         }
     }
 
@@ -200,13 +207,13 @@ impl<'a> Facts<'a> {
         if self.snapshot.state.restores.running.is_some() {
             return Err(shut(
                 "no-restore-in-the-way",
-                "the cluster is being restored: what can be read is for those who look at it",
+                "an in-place restore is in progress: the data is for inspection only",
             ));
         }
         if !self.snapshot.state.takes_readers(self.snapshot.node) {
             return Err(shut(
                 "takes-load",
-                "by its tags this node is not for readers (noloadbalance, delay)",
+                "tag \"noloadbalance\" or \"delay\" excludes this node from read load balancing",
             ));
         }
         if query.streaming {
@@ -257,10 +264,7 @@ impl<'a> Facts<'a> {
         }
         Err(shut(
             "loop-turns",
-            format!(
-                "the agent's loop last came round {} ms ago",
-                self.loop_age().as_millis()
-            ),
+            format!("the agent's control loop last ran {} ago", Span(self.loop_age())),
         ))
     }
 
@@ -293,7 +297,7 @@ impl<'a> Facts<'a> {
                 let found = found.map_or("not set", String::as_str);
                 return Err(shut(
                     "tags-match",
-                    format!("the tag {name} is {found}, not {wanted}"),
+                    format!("tag \"{name}\" is {found}, expected {wanted}"),
                 ));
             }
         }
@@ -311,11 +315,15 @@ impl<'a> Facts<'a> {
         match self.primary_end(standby) {
             None => Err(shut(
                 ID,
-                "nothing was heard of the primary's WAL, so the lag is unknown",
+                "replication lag is unknown: the primary has not reported its WAL position",
             )),
             Some(end) if end.bytes_since(here) > bound => Err(shut(
                 ID,
-                format!("{} bytes behind, {bound} are allowed", end.bytes_since(here)),
+                format!(
+                    "the standby is {} behind (limit: {})",
+                    Size(end.bytes_since(here)),
+                    Size(bound)
+                ),
             )),
             Some(_) => Ok(()),
         }
@@ -351,20 +359,20 @@ fn streams(standby: &StandbyView) -> Check {
     {
         Ok(())
     } else {
-        Err(shut("streams", "the standby does not stream from its upstream"))
+        Err(shut("streams", "the standby is not streaming from its upstream"))
     }
 }
 
 /// A server's condition in a few words.
 pub(super) fn condition(server: &Server) -> String {
     match server {
-        Server::NoData => "without data".to_owned(),
+        Server::NoData => "not initialized".to_owned(),
         Server::Unusable { why } => format!("unusable: {why}"),
         Server::Down => "down".to_owned(),
         Server::Busy { job } => format!("busy with {job}"),
         Server::Starting => "starting".to_owned(),
         Server::Standby(_) => "a standby".to_owned(),
         Server::Primary(_) => "a primary".to_owned(),
-        Server::Unresponsive { why } => format!("not answering: {why}"),
+        Server::Unresponsive { why } => format!("not responding: {why}"),
     }
 }

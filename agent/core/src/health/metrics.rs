@@ -29,25 +29,25 @@ fn agent(page: &mut Page, facts: &Facts<'_>) {
     );
     page.gauge(
         "pgctl_loop_age_seconds",
-        "Time since the agent's loop last came round.",
+        "Time since the agent's control loop last ran.",
         seconds(facts.loop_age()),
     );
     if let Some(age) = facts.probe_age() {
         page.gauge(
             "pgctl_probe_age_seconds",
-            "Time since the last look at the server.",
+            "Time since PostgreSQL was last probed.",
             seconds(age),
         );
     }
     if let Some(writes) = snapshot.log_writes {
         page.gauge(
             "pgctl_raft_log_fsync_seconds",
-            "How long the last write of the Raft log took to be safe on disk.",
+            "Time taken to flush the last Raft log write to disk.",
             seconds(writes.last),
         );
         page.gauge(
             "pgctl_raft_log_fsync_p99_seconds",
-            "The 99th percentile of the last 256 writes of the Raft log.",
+            "99th percentile of the flush time of the last 256 Raft log writes.",
             seconds(writes.p99),
         );
     }
@@ -55,7 +55,7 @@ fn agent(page: &mut Page, facts: &Facts<'_>) {
     if let Some(open) = own.and_then(|(_, report)| report.open_port) {
         page.gauge(
             "pgctl_port_open",
-            "1 where the agent lets those in who do not have the cluster's secret.",
+            "1 if the agent accepts unauthenticated clients.",
             truth(open),
         );
     }
@@ -68,27 +68,27 @@ fn lease(page: &mut Page, facts: &Facts<'_>) {
     let left = facts.lease_left();
     page.gauge(
         "pgctl_epoch",
-        "The newest epoch that this node knows.",
+        "Latest epoch known to this node.",
         count(snapshot.state.epoch.0),
     );
     page.gauge(
         "pgctl_lease_held",
-        "1 where this node holds the lease.",
+        "1 if this node holds the lease.",
         truth(left.is_some_and(|left| !left.is_zero())),
     );
     page.gauge(
         "pgctl_lease_left_seconds",
-        "Time left of the lease; 0 without one.",
+        "Time until the lease expires; 0 without a lease.",
         seconds(left.unwrap_or_default()),
     );
     page.gauge(
         "pgctl_client_gate_open",
-        "1 where clients may write.",
+        "1 if this node is accepting writes.",
         truth(snapshot.gate_open),
     );
     page.gauge(
         "pgctl_fencing",
-        "1 while the node ends its server.",
+        "1 while this node is fencing its server.",
         truth(snapshot.fencing),
     );
 }
@@ -98,7 +98,7 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
     let running = matches!(shown, Some(Server::Primary(_) | Server::Standby(_)));
     page.gauge(
         "pgctl_postgres_running",
-        "1 if the server answers.",
+        "1 if PostgreSQL is responding.",
         truth(running),
     );
     let primary = matches!(shown, Some(Server::Primary(_)));
@@ -116,7 +116,7 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
         let waiting = u64::try_from(probe.pg.pending_restart.len()).unwrap_or(u64::MAX);
         page.gauge(
             "pgctl_postgres_pending_restart_settings",
-            "Settings that wait for a restart.",
+            "Number of settings pending a restart.",
             count(waiting),
         );
     }
@@ -148,7 +148,7 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
             let end = view.position.lsn;
             page.labelled(
                 "pgctl_replication_flush_lag_bytes",
-                "WAL that a connected standby does not have on disk.",
+                "WAL that a connected standby has not flushed to disk.",
                 view.standbys
                     .iter()
                     .map(|standby| (name(standby), count(end.bytes_since(standby.flush)))),
@@ -180,7 +180,7 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
             let streams = view.receiver.as_ref().is_some_and(|receiver| receiver.streaming);
             page.gauge(
                 "pgctl_postgres_streaming",
-                "1 if the standby streams.",
+                "1 if the standby is streaming.",
                 truth(streams),
             );
             page.gauge(
@@ -192,7 +192,7 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
                 let lag = end.bytes_since(view.replay);
                 page.gauge(
                     "pgctl_postgres_replay_lag_bytes",
-                    "WAL of the primary not replayed here.",
+                    "WAL of the primary that this standby has not replayed.",
                     count(lag),
                 );
             }
@@ -216,27 +216,27 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
         (
             DutyKind::Backup,
             "pgctl_backup_last_success_timestamp_seconds",
-            "When the last backup was complete, seconds since 1970.",
+            "Unix time of the last successful backup.",
         ),
         (
             DutyKind::Drill,
             "pgctl_drill_last_success_timestamp_seconds",
-            "When a backup was last restored as a drill, seconds since 1970.",
+            "Unix time of the last successful restore drill.",
         ),
         (
             DutyKind::Dump,
             "pgctl_dump_last_success_timestamp_seconds",
-            "When databases were last dumped by the schedule, seconds since 1970.",
+            "Unix time of the last successful scheduled dump.",
         ),
         (
             DutyKind::Expire,
             "pgctl_expire_last_success_timestamp_seconds",
-            "When retention was last carried out by the schedule, seconds since 1970.",
+            "Unix time of the last successful scheduled backup expiration.",
         ),
         (
             DutyKind::Verify,
             "pgctl_verify_last_success_timestamp_seconds",
-            "When a share of the repositories was last read and found whole, seconds since 1970.",
+            "Unix time of the last successful scheduled repository verification.",
         ),
     ] {
         if let Some(record) = done.get(&kind) {
@@ -246,7 +246,7 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
     if let Some(record) = done.get(&DutyKind::Drill) {
         page.gauge(
             "pgctl_drill_last_duration_seconds",
-            "How long the last drill took.",
+            "Duration of the last restore drill.",
             count(record.ended.0.saturating_sub(record.began.0) / 1_000),
         );
         let reached = |drilled: &Drilled| {
@@ -258,7 +258,8 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
         };
         page.labelled(
             "pgctl_drill_last_reached_timestamp_seconds",
-            "The newest commit that was in what the last drill restored, seconds since 1970; the newest backup, and an older one.",
+            "Unix time of the latest commit recovered by the last restore drill, for the newest backup \
+             and an older one.",
             record.drilled.iter().filter_map(reached),
         );
     }
@@ -268,7 +269,7 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
     if let Some(record) = snapshot.state.duties.records.iter().rev().find(read) {
         page.gauge(
             "pgctl_verify_alarm",
-            "1 if the last scheduled reading of the repositories found damage that could not be mended.",
+            "1 if the last scheduled repository verification found damage that could not be repaired.",
             count(u64::from(record.outcome == DutyOutcome::Alarm)),
         );
     }
@@ -278,12 +279,12 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
     };
     page.gauge(
         "pgctl_archive_ready_files",
-        "WAL files that the server waits to have archived.",
+        "Number of WAL files waiting to be archived.",
         count(report.ready),
     );
     page.gauge(
         "pgctl_archive_oldest_ready_seconds",
-        "For how long the oldest of them has waited; 0 without one.",
+        "Age of the oldest WAL file waiting to be archived; 0 if there is none.",
         seconds(Duration::from_millis(report.oldest_ready_ms.unwrap_or(0))),
     );
     page.gauge(
@@ -293,18 +294,18 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
     );
     page.gauge(
         "pgctl_archive_failed_files",
-        "Files that were not archived when the server asked, since the agent started.",
+        "Failed attempts to archive a file since the agent started.",
         count(report.failed),
     );
     page.gauge(
         "pgctl_archive_quarantined_files",
-        "Files that differed from what was archived already, since the agent started.",
+        "Files quarantined because they differed from the archived copy, since the agent started.",
         count(report.quarantined),
     );
     if let Some(missing) = report.missing_segments {
         page.gauge(
             "pgctl_archive_missing_segments",
-            "Segments that the repositories lack, at the last look; on the primary's node only.",
+            "WAL segments missing from the repositories at the last check; reported on the primary only.",
             count(missing),
         );
     }
@@ -328,24 +329,24 @@ fn vitals(page: &mut Page, vitals: &Vitals) {
     ];
     page.labelled(
         "pgctl_probe_silent_seconds",
-        "How long a probe of the server has been without an answer; 0 if the last one came.",
+        "Time that a health probe has been without a response; 0 if the last probe succeeded.",
         probes.map(|(name, pulse)| (vec![("probe", name.to_owned())], silence(pulse))),
     );
     if let Some(connections) = vitals.connections {
         page.gauge(
             "pgctl_postgres_connections_used",
-            "Sessions of clients.",
+            "Number of client connections.",
             f64::from(connections.used),
         );
         page.gauge(
             "pgctl_postgres_connections_limit",
-            "Sessions that clients may have, without the reserved ones.",
+            "Maximum number of client connections, excluding reserved connections.",
             f64::from(connections.limit),
         );
     }
     page.gauge(
         "pgctl_postgres_crashes",
-        "Starts of the server within the last two minutes that did not last.",
+        "Number of times PostgreSQL exited shortly after startup in the last two minutes.",
         f64::from(vitals.crashes),
     );
     let volume = |disk: &Disk| {
@@ -357,12 +358,12 @@ fn vitals(page: &mut Page, vitals: &Vitals) {
     let disks = || vitals.disks.iter();
     page.labelled(
         "pgctl_disk_write_silent_seconds",
-        "How long a write to the disk has been under way; 0 if the last one ended.",
+        "Time that a disk write probe has been pending; 0 if the last write completed.",
         disks().map(|disk| (volume(disk), silence(&disk.pulse))),
     );
     page.labelled(
         "pgctl_disk_free_bytes",
-        "Room for the server on the volume.",
+        "Free space available to PostgreSQL on the volume.",
         disks().filter_map(|disk| Some((volume(disk), count(disk.free_bytes?)))),
     );
     page.labelled(
@@ -372,7 +373,7 @@ fn vitals(page: &mut Page, vitals: &Vitals) {
     );
     page.labelled(
         "pgctl_disk_ballast_bytes",
-        "What is kept allocated to be given up when the volume is full.",
+        "Size of the ballast file, which is released when the volume is full.",
         disks().map(|disk| (volume(disk), count(disk.ballast_bytes))),
     );
 }
@@ -381,12 +382,12 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
     let state = &facts.snapshot.state;
     page.gauge(
         "pgctl_paused",
-        "1 while automation is off.",
+        "1 while automatic failover is paused.",
         truth(state.pause.is_some()),
     );
     page.gauge(
         "pgctl_follows_site",
-        "1 while this cluster is the copy of another one.",
+        "1 if this cluster is a standby cluster.",
         truth(state.follows_another_site()),
     );
     let receives = |standby: &StandbyView| {
@@ -397,23 +398,23 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
     };
     page.gauge(
         "pgctl_receives_from_site",
-        "1 where this node receives from there, for the whole cluster.",
+        "1 if this node is streaming from the source cluster.",
         truth(facts.leads_site().is_ok_and(receives)),
     );
     page.gauge(
         "pgctl_maintenance",
-        "1 while this node is left out.",
+        "1 while this node is in maintenance.",
         truth(state.maintenance.contains(&facts.snapshot.node)),
     );
     page.gauge(
         "pgctl_in_synchronous_set",
-        "1 if commits may wait for this node.",
+        "1 if this node is in the synchronous set.",
         truth(facts.in_synchronous_set()),
     );
     if let Some(rule) = state.sync_rule() {
         page.gauge(
             "pgctl_synchronous_standbys_required",
-            "How many standbys must have a commit.",
+            "Number of standbys that must confirm each commit.",
             f64::from(rule.k),
         );
     }
@@ -440,7 +441,7 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
     });
     page.labelled(
         "pgctl_recent_epochs",
-        "Epochs among the last hundred, by cause.",
+        "Number of epochs by cause, among the last 100.",
         granted,
     );
     if let Some(last) = state.history.back() {
@@ -451,13 +452,13 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
         let at = last.granted_at.0 as f64 / 1000.0;
         page.gauge(
             "pgctl_last_epoch_timestamp_seconds",
-            "When the newest epoch was granted, Unix time.",
+            "Unix time at which the latest epoch was granted.",
             at,
         );
     }
     page.labelled(
         "pgctl_member_up",
-        "1 if a node's report arrived lately.",
+        "1 if the member has reported recently.",
         state.members.iter().map(|(node, member)| {
             let fresh = facts
                 .snapshot

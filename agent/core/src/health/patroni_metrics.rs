@@ -34,7 +34,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     );
     tell(
         "patroni_postgres_running",
-        "1 if the server answers.",
+        "1 if PostgreSQL is responding.",
         yes(primary.is_some() || standby.is_some()),
     );
     tell("patroni_primary", "1 if this node holds the lease.", yes(held));
@@ -51,17 +51,17 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     tell("patroni_replica", "1 on a standby.", yes(standby.is_some()));
     tell(
         "patroni_sync_standby",
-        "1 if commits may wait for this node.",
+        "1 if this node is in the synchronous set.",
         yes(facts.in_synchronous_set()),
     );
     tell(
         "patroni_quorum_standby",
-        "1 if commits may wait for this node.",
+        "1 if this node is in the synchronous set.",
         yes(facts.in_synchronous_set()),
     );
     tell(
         "patroni_xlog_received_location",
-        "End of the WAL that a standby has; 0 on a primary.",
+        "End of the WAL that a standby has received; 0 on a primary.",
         Some(standby.map_or(0.0, |view| count(view.position.lsn.0))),
     );
     tell(
@@ -77,12 +77,12 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     let streams = standby.map(|view| view.receiver.as_ref().is_some_and(|receiver| receiver.streaming));
     tell(
         "patroni_postgres_streaming",
-        "1 if the standby streams.",
+        "1 if the standby is streaming.",
         yes(streams == Some(true)),
     );
     tell(
         "patroni_postgres_in_archive_recovery",
-        "1 if a standby does not stream.",
+        "1 if the standby is not streaming.",
         yes(streams == Some(false)),
     );
     tell(
@@ -95,7 +95,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     );
     tell(
         "patroni_cluster_unlocked",
-        "1 while nobody holds an epoch.",
+        "1 if the cluster has no lease holder.",
         yes(state.holder.is_none()),
     );
     let timeline = primary
@@ -108,7 +108,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     );
     tell(
         "patroni_pending_restart",
-        "1 if a setting waits for a restart.",
+        "1 if a setting is pending a restart.",
         snapshot
             .probe
             .as_ref()
@@ -116,7 +116,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     );
     tell(
         "patroni_is_paused",
-        "1 while automation is off.",
+        "1 while automatic failover is paused.",
         yes(state.pause.is_some()),
     );
     page.into_text()

@@ -17,7 +17,7 @@ pub struct Query {
 
 /// A parameter that is not understood.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the parameter {parameter} = \"{value}\" is not understood: {allowed}")]
+#[error("invalid query parameter {parameter}=\"{value}\": {allowed}")]
 pub struct BadParameter {
     /// Its name.
     pub parameter: String,
@@ -45,23 +45,23 @@ impl Query {
             };
             match name.as_str() {
                 "lag" => {
-                    query.lag_bytes = Some(
-                        bytes(&value)
-                            .ok_or_else(|| bad("a number of bytes, or of kB, MB, GB or TB, such as 16MB"))?,
-                    );
+                    query.lag_bytes =
+                        Some(bytes(&value).ok_or_else(|| {
+                            bad("expected a size in bytes, kB, MB, GB or TB, such as 16MB")
+                        })?);
                 }
                 "replication_state" => match value.as_str() {
                     "streaming" => query.streaming = true,
-                    _ => return Err(bad("the only value is streaming")),
+                    _ => return Err(bad("expected \"streaming\"")),
                 },
                 "mode" => match value.as_str() {
                     "apply" => query.by_received = false,
                     "write" => query.by_received = true,
-                    _ => return Err(bad("apply or write")),
+                    _ => return Err(bad("expected \"apply\" or \"write\"")),
                 },
                 "compat" => match value.as_str() {
                     "patroni" => query.as_patroni = true,
-                    _ => return Err(bad("the only value is patroni")),
+                    _ => return Err(bad("expected \"patroni\"")),
                 },
                 _ => match name.strip_prefix("tag_") {
                     Some(tag) if !tag.is_empty() => {
@@ -69,7 +69,7 @@ impl Query {
                     }
                     _ => {
                         return Err(bad(
-                            "the parameters are lag, replication_state, mode, compat and tag_NAME",
+                            "valid parameters are lag, replication_state, mode, compat and tag_NAME",
                         ));
                     }
                 },

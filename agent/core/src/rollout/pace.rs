@@ -1,6 +1,7 @@
 //! The pace of a backfill: as fast as nobody minds.
 
 use crate::cluster::RolloutLimits;
+use crate::units::Size;
 
 /// What a backfill may do harm to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,57 +45,58 @@ const ROOM_LEAST: u64 = 10 << 30;
 pub fn too_much(pressure: &Pressure, limits: &RolloutLimits) -> Option<String> {
     if pressure.lock_waiters > 0 {
         return Some(format!(
-            "{} sessions wait for locks on the table",
+            "{} sessions are waiting for locks on the table",
             pressure.lock_waiters
         ));
     }
     if pressure.lag_bytes > limits.lag_bytes {
         return Some(format!(
-            "a standby has {} bytes to replay, {} are allowed",
-            pressure.lag_bytes, limits.lag_bytes
+            "a standby has {} of WAL to replay (limit: {})",
+            Size(pressure.lag_bytes),
+            Size(limits.lag_bytes)
         ));
     }
     // Without bytes in between the age only says that nothing was written.
     if pressure.lag_bytes > 0 && pressure.lag_ms > limits.lag_ms {
         return Some(format!(
-            "a standby is {} ms behind, {} are allowed",
+            "a standby is {} ms behind (limit: {} ms)",
             pressure.lag_ms, limits.lag_ms
         ));
     }
     if pressure.slot_lag_bytes > limits.lag_bytes.saturating_mul(4) {
         return Some(format!(
-            "a logical slot is {} bytes behind, {} are allowed",
-            pressure.slot_lag_bytes,
-            limits.lag_bytes.saturating_mul(4)
+            "a logical slot is {} behind (limit: {})",
+            Size(pressure.slot_lag_bytes),
+            Size(limits.lag_bytes.saturating_mul(4))
         ));
     }
     if pressure.archive_queue > ARCHIVE_QUEUE_MOST {
         return Some(format!(
-            "{} WAL files wait to be archived",
+            "{} WAL files are waiting to be archived",
             pressure.archive_queue
         ));
     }
     let room = ROOM_LEAST.min(pressure.volume_bytes / 10);
     if let Some(free) = pressure.free_bytes.filter(|free| *free < room) {
         return Some(format!(
-            "only {} MB are free on the server's disk, {} MB are wanted: make room",
+            "only {} MB of disk space is free on the server (required: {} MB); free up space",
             free >> 20,
             room >> 20
         ));
     }
     if pressure.dead_rows > DEAD_ROWS_LEAST.max(pressure.live_rows / 100 * DEAD_PER_100_LIVE) {
         return Some(format!(
-            "the table has {} dead rows beside {} live ones: autovacuum does not keep up, or an old transaction or slot \
-             holds it back",
+            "the table has {} dead rows and {} live rows: autovacuum is not keeping up, or an old \
+             transaction or replication slot blocks it",
             pressure.dead_rows, pressure.live_rows
         ));
     }
     if pressure.vacuum {
-        return Some("autovacuum is at work on the table".to_owned());
+        return Some("autovacuum is running on the table".to_owned());
     }
     (pressure.commit_ms > limits.lag_ms).then(|| {
         format!(
-            "the last commit waited {} ms for its standbys, {} are allowed",
+            "the last commit waited {} ms for synchronous standbys (limit: {} ms)",
             pressure.commit_ms, limits.lag_ms
         )
     })

@@ -128,7 +128,7 @@ fn one_slow_answer_is_not_even_named_and_a_late_one_does_nothing() {
     assert_only_named(
         &serves(&state, hung(4_999)),
         "server-works",
-        &["4.9 s", "n2 could take over"],
+        &["4.9 s", "\"n2\" can take over"],
     );
 }
 
@@ -167,7 +167,7 @@ fn hung_primary_that_nobody_can_replace_is_started_again_with_growing_patience()
     assert_only_named(
         &view,
         "server-works",
-        &["after 10.0 s", "it then starts again here"],
+        &["respond for 10.0 s", "restarts on this node"],
     );
     view.pg.vitals.fresh = silent(10_000);
     assert_fenced(&view, "server-hangs");
@@ -222,13 +222,13 @@ fn primary_whose_disk_stalls_gives_way_only_to_somebody() {
     assert_only_named(
         &serves(&state, stalled(2_999)),
         "disk-takes-writes",
-        &["n2 takes over"],
+        &["\"n2\" takes over"],
     );
     assert_fenced(&serves(&state, stalled(3_000)), "disk-stalls");
     let mut alone = serves(&state, stalled(60_000));
     alone.peers.clear();
     // Not as hung either, although nothing commits: a restart mends no disk.
-    assert_only_named(&alone, "disk-takes-writes", &["nobody takes over"]);
+    assert_only_named(&alone, "disk-takes-writes", &["Failover is not possible"]);
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn disk_that_stalls_elsewhere_too_is_no_reason_to_move() {
     assert_only_named(
         &view,
         "disk-takes-writes",
-        &["nobody takes over", "in trouble itself"],
+        &["Failover is not possible", "unhealthy"],
     );
 }
 
@@ -259,7 +259,7 @@ fn who_could_take_over_has_every_acknowledged_commit_and_may_be_promoted() {
     assert_only_named(
         &serves(&state, stalled(3_000)),
         "disk-takes-writes",
-        &["kept out"],
+        &["excluded from failover"],
     );
     let degraded = {
         let mut state = serving(SyncMode::Quorum);
@@ -323,7 +323,7 @@ fn full_wal_volume_moves_the_primary_to_a_node_with_room() {
     assert_eq!(started(&view).map(|(to, _)| to), Some(N3));
     // Enough not to be full itself is not enough to take over.
     view.peers[1] = peer(N3, 100 << 20).into();
-    assert_only_named(&view, "disk-has-room", &["the primary stays", "make room"]);
+    assert_only_named(&view, "disk-has-room", &["cannot move", "Free disk space"]);
 }
 
 #[test]
@@ -343,14 +343,14 @@ fn hand_over_for_room_is_asked_for_once_a_minute_and_never_beside_an_order() {
     asked
         .requests
         .push_back((request(NOW.0), Ok(agent_core::cluster::Applied::Done)));
-    assert_only_named(&serves(&asked, full()), "disk-has-room", &["n2 takes over"]);
+    assert_only_named(&serves(&asked, full()), "disk-has-room", &["\"n2\" takes over"]);
     let mut paused = serving(SyncMode::Quorum);
     paused.pause = Some(Pause {
         reason: "a test".to_owned(),
         since: WallTime(0),
         until: None,
     });
-    assert_only_named(&serves(&paused, full()), "disk-has-room", &["make room"]);
+    assert_only_named(&serves(&paused, full()), "disk-has-room", &["Free disk space"]);
 }
 
 #[test]
@@ -362,7 +362,11 @@ fn full_volume_of_data_alone_moves_nobody() {
         data: false,
         ..disk(50 * GIB)
     });
-    assert_only_named(&serves(&state, vitals), "disk-has-room", &["(data)", "make room"]);
+    assert_only_named(
+        &serves(&state, vitals),
+        "disk-has-room",
+        &["(data)", "Free disk space"],
+    );
 }
 
 #[test]
@@ -413,7 +417,7 @@ fn hung_standby_is_named_and_left_alone() {
     assert_only_named(
         &node_view(N2, &state, pg),
         "server-works",
-        &["restart the server"],
+        &["restart PostgreSQL"],
     );
 }
 

@@ -119,7 +119,7 @@ fn the_primary_is_copied_where_no_standby_will_do() {
         decision
             .reasons
             .iter()
-            .any(|reason| reason.found.contains("the last copy of one failed")),
+            .any(|reason| reason.found.contains("copy from a standby failed")),
         "{decision:?}"
     );
     let alone = |peers: Vec<NodeReport>| {

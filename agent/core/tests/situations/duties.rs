@@ -279,7 +279,7 @@ fn the_primary_is_taken_only_where_that_is_allowed() {
     assert!(changes(&early).is_empty());
     let reason = decide(&early).reasons.pop().expect("says why");
     assert!(
-        reason.found.contains("n2: it is 899 bytes behind"),
+        reason.found.contains("\"n2\" is 899 B behind"),
         "{}",
         reason.found
     );

@@ -121,7 +121,7 @@ fn a_backfill_waits_for_whoever_suffers_and_finds_the_size_that_fits() {
                 volume_bytes: 1 << 40,
                 ..Pressure::default()
             },
-            "make room",
+            "disk space",
         ),
     ] {
         let why = too_much(&pressure, &limits).expect(word);

@@ -195,7 +195,7 @@ fn each_cause_has_its_mend_and_only_wal_that_is_nowhere_means_a_copy() {
         );
         if let [NodeAction::SetDataAside { why, .. }] = late.actions.as_slice() {
             assert!(
-                why.contains("has removed the WAL"),
+                why.contains("removed required WAL"),
                 "the event names the cause: {why}"
             );
         }
@@ -257,7 +257,7 @@ fn a_server_that_does_not_come_up_says_what_it_waits_for() {
     let replaying = decide(&starting(1, removed(Some(false))));
     assert_eq!(said(&replaying), ("server-has-replayed", "wait"), "it goes on");
     assert!(
-        replaying.reasons[0].found.contains("consistent from"),
+        replaying.reasons[0].found.contains("consistent state"),
         "{replaying:?}"
     );
     let stuck = decide(&starting(20, refused("28P01")));

@@ -268,15 +268,17 @@ fn room(view: &NodeView<'_>, holds: bool) -> Vec<Reason> {
             "the volume of \"{}\" ({}) has {} free of {}, below the reserve of {}{}",
             disk.path,
             disk.purpose(),
-            Size(disk.free_bytes.unwrap_or_default()), Size(disk.total_bytes), Size(disk.full_below(reserve)),
+            Size(disk.free_bytes.unwrap_or_default()),
+            Size(disk.total_bytes),
+            Size(disk.full_below(reserve)),
             if disk.ballast_bytes == 0 {
                 "; no ballast file is left"
             } else {
                 ""
             }
         );
-        let free = "Free disk space: drop or move data, and check for replication slots that retain WAL and for \
-         archiving failures.";
+        let free = "Free disk space: drop or move data, and check for replication slots that \
+                    retain WAL and for archiving failures.";
         let next = match (disk.wal && holds, hands_off(view)) {
             (true, None) => match successor(view) {
                 Ok(to) => format!("Node \"{}\" takes over. {free}", view.state.name_of(to)),

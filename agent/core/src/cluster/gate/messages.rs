@@ -1,0 +1,46 @@
+//! Explains why a promotion could lose acknowledged commits.
+
+use super::names;
+use crate::cluster::{ClusterState, Pledged, Quorum, Replica};
+use crate::reason::Reason;
+
+pub(super) fn uncovered(state: &ClusterState, rule: &Quorum, released: &Pledged, id: &str) -> Reason {
+    let of = |replicas: Vec<Replica>| names(state, replicas.into_iter().map(|replica| replica.node));
+    let primary = rule.primary.map_or_else(
+        || "the old primary".to_owned(),
+        |primary| state.name_of(primary.node),
+    );
+    let absent = rule
+        .members
+        .iter()
+        .copied()
+        .filter(|member| !member.is_in(released));
+    let missing = of(absent.collect());
+    match rule.shortfall(released) {
+        None => Reason::shut(
+            id,
+            format!(
+                "in epoch {}, only {primary} had every acknowledged commit: no standby was in sync",
+                rule.epoch
+            ),
+            format!(
+                "Bring {primary} back, or accept the loss with \"pgctl failover --to NODE \
+                 --accept-data-loss\"."
+            ),
+        ),
+        Some(short) => Reason::shut(
+            id,
+            format!(
+                "commits in epoch {} were confirmed by ANY {} ({}); pledged nodes: {}; {short} more needed",
+                rule.epoch,
+                rule.k,
+                of(rule.members.iter().copied().collect()),
+                names(state, released.keys().copied()),
+            ),
+            format!(
+                "Bring back {primary} or {missing}, or accept the loss with \"pgctl failover --to NODE \
+                 --accept-data-loss\"."
+            ),
+        ),
+    }
+}
