@@ -1,6 +1,9 @@
 //! Compiles the `.proto` files with protox, a compiler in pure Rust, so that no `protoc` needs to be installed.
 
+mod build_version;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    build_version::emit();
     let files = [
         "proto/peer.proto",
         "proto/control.proto",

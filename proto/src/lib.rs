@@ -1,5 +1,9 @@
 //! pgctl's wire formats: `peer` between agents, `control` between `pgctl` and an agent.
 
+/// The text of `--version`: `0.3.0 (1a2b3c4d5)` in a release build whose commit is known, otherwise `0.3.0`.
+/// For display only. Agents exchange and store the plain package version.
+pub const VERSION: &str = env!("BUILD_VERSION");
+
 /// What agents say to each other: Raft, lease hand-over, observations, joining.
 pub mod peer {
     tonic::include_proto!("pgctl.peer.v1");
