@@ -27,7 +27,7 @@ use crate::rollout::{RolloutService, Rollouts};
 use crate::server_config::{credentials, member, names_of_server, server_config};
 use crate::stopping::{self, EndsWith, Stoppable, consensus_failed, ended_without_a_word, give_up};
 use crate::upgrade::{NodeFile, UpgradeService, Upgrades};
-use crate::{endpoints, hardening, incarnation, notify};
+use crate::{endpoints, hardening, incarnation, notify, telemetry};
 use agent_core::cluster::ClusterState;
 use agent_core::health::{HealthSnapshot, Instants};
 use agent_core::ids::Epoch;
@@ -57,7 +57,7 @@ pub fn run(file: &NodeFile, ends_with: EndsWith) -> anyhow::Result<()> {
     make_state_dir(&config.node.state_dir)?;
     let incarnation = incarnation::next(&config.node.state_dir).with_context(|| {
         format!(
-            "could not count this start in {}",
+            "could not update the incarnation file in directory \"{}\"",
             config.node.state_dir.display()
         )
     })?;
@@ -74,7 +74,7 @@ pub fn run(file: &NodeFile, ends_with: EndsWith) -> anyhow::Result<()> {
         .max_blocking_threads(16)
         .enable_all()
         .build()
-        .context("could not start the runtime: raise the limit on threads")?;
+        .context("could not start the runtime (check the thread limit)")?;
     let agent = Agent {
         file,
         ends_with,
@@ -137,12 +137,12 @@ impl Agent<'_> {
             .transpose()
             .context("http.certificate")?;
         let (health, _http) = self.serve_health(http, clock, door.clone())?;
-        let supervision = Late::default();
-        let control = Late::default();
-        let archiving = Late::default();
-        let rolling = Late::default();
-        let upgrading = Late::default();
-        let admitting = Late::default();
+        let supervision = Late::new(room.waiting_for());
+        let control = Late::new(room.waiting_for());
+        let archiving = Late::new(room.waiting_for());
+        let rolling = Late::new(room.waiting_for());
+        let upgrading = Late::new(room.waiting_for());
+        let admitting = Late::new(room.waiting_for());
         let visits = Arc::new(Visits::new(
             &self.config.node.state_dir,
             self.config.security.secret_file.clone(),
@@ -180,7 +180,7 @@ impl Agent<'_> {
             services
                 .serve_with_incoming_shutdown(incoming, closed)
                 .await
-                .context("the gRPC server ended")
+                .context("gRPC server failed")
         });
         endpoints::publish(self.config);
         notify::ready("waiting for the cluster");
@@ -191,7 +191,7 @@ impl Agent<'_> {
         };
         let handle = consensus;
         let consensus: Arc<dyn Consensus> = Arc::new(handle.clone());
-        tracing::info!(node = %consensus.node_id(), incarnation = self.incarnation, "this node is in the cluster");
+        tracing::info!(node = %consensus.node_id(), incarnation = self.incarnation, "node is a member of the cluster");
         let archive =
             self.start_archive(server.as_ref().map(|(instance, _)| instance), &consensus, &lease)?;
         let told = archive
@@ -224,7 +224,7 @@ impl Agent<'_> {
             let _ = node.restores.set(restores);
         }
         watchman::start(&node, stop.clone())
-            .context("could not start the threads of the probes: raise the limit on threads")?;
+            .context("could not start the health probe threads (check the thread limit)")?;
         let coordinator = Coordinator::new(node.clone());
         let overview: Arc<dyn Overview> = Arc::new(DriverOverview::new(node.clone(), coordinator.clone()));
         supervision.open(SupervisionServer::new(SupervisionService::new(
@@ -263,12 +263,13 @@ impl Agent<'_> {
         notify::stopping();
         if let Err(error) = &ended {
             // An agent that cannot take part in decisions must not keep a lease, nor a writable server.
-            tracing::error!("{error:#}; this node gives up its lease");
+            tracing::error!("{error:#}; releasing the lease of this node");
             give_up(&node).await;
         } else if let Some(watchdog) = &node.watchdog {
             watchdog.stop();
         }
         handle.give_leadership_away().await;
+        telemetry::expect_raft_shutdown();
         handle.shutdown().await;
         ended
     }
@@ -357,7 +358,7 @@ impl Agent<'_> {
             kill: kill_by(instance.killer(), Rule::Fence),
             only_finishes: Box::new(move || killer.only_finishes()),
         })
-        .context("could not start the fencing thread: raise the limit on threads")?;
+        .context("could not start the fencing thread (check the thread limit)")?;
         Ok((instance, fencer))
     }
 
@@ -403,7 +404,7 @@ impl Agent<'_> {
         };
         Archive::start(config, Arc::new(instance.clone()), sight)
             .map(Some)
-            .context("could not start the threads of the archive: raise the limit on threads")
+            .context("could not start the archive threads (check the thread limit)")
     }
 
     fn serve_health(
@@ -535,7 +536,7 @@ fn make_state_dir(path: &Path) -> anyhow::Result<()> {
         .create(path)
         .with_context(|| {
             format!(
-                "could not make node.state_dir {}: check its parent's permissions",
+                "could not create node.state_dir \"{}\" (check the permissions of its parent directory)",
                 path.display()
             )
         })

@@ -19,7 +19,7 @@ pub fn publish(config: &NodeConfig) {
     if let Err(error) = write(&folder, &list(config)) {
         tracing::warn!(
             %error, folder = %folder.display(),
-            "pgctl is not told where this agent is: name it with --endpoint"
+            "could not write the endpoints file; run pgctl with --endpoint"
         );
     }
 }

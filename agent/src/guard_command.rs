@@ -17,7 +17,7 @@ pub struct GuardArguments {
     /// The agent's state directory, for the guard's socket and lock
     #[arg(long, value_name = "DIR")]
     pub state_dir: PathBuf,
-    /// The data directory whose server is to be ended
+    /// The data directory of the server to fence
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// The cluster's name
@@ -26,10 +26,10 @@ pub struct GuardArguments {
     /// The node's name
     #[arg(long)]
     pub node: String,
-    /// As `log.level` of the configuration
+    /// Log level, as `log.level` in node.toml
     #[arg(long, default_value = "info")]
     pub log_level: String,
-    /// As `log.format` of the configuration
+    /// Log format, as `log.format` in node.toml
     #[arg(long, value_enum, default_value = "text")]
     pub log_format: LogFormat,
 }

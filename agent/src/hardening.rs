@@ -5,13 +5,13 @@
 /// out.
 pub fn protect_process() {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
-        tracing::info!(%error, "not protected from the out-of-memory killer: run the agent as root, or by its unit");
+        tracing::info!(%error, "agent is not protected from the out-of-memory killer; run it as root or with its systemd unit");
     }
     // Only what is really used: the threads' stacks are large, and most of each is never touched.
     let flags = libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT;
     let flags = nix::sys::mman::MlockAllFlags::from_bits_retain(flags);
     if let Err(error) = nix::sys::mman::mlockall(flags) {
-        tracing::info!(%error, "the agent's memory may be paged out: raise the limit on locked memory");
+        tracing::info!(%error, "could not lock the agent's memory, which may be paged out; raise the locked memory limit");
     }
 }
 
@@ -25,7 +25,9 @@ pub fn keep_no_large_blocks() {
     // SAFETY: the call sets a number of the allocator, whatever other threads do.
     #[cfg(target_env = "gnu")]
     if unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE) } == 0 {
-        tracing::info!("the allocator keeps large blocks: the agent takes more memory than it needs");
+        tracing::info!(
+            "could not configure the memory allocator; the agent may use more memory than necessary"
+        );
     }
 }
 
@@ -33,7 +35,7 @@ pub fn keep_no_large_blocks() {
 /// do it in time.
 pub fn run_this_thread_first() {
     if let Err(error) = schedule(libc::SCHED_FIFO, 1) {
-        tracing::info!(%error, "a thread of the lease runs without real-time priority");
+        tracing::info!(%error, "could not set real-time priority for a lease thread");
     }
 }
 

@@ -22,8 +22,8 @@ pub fn next(state_dir: &Path) -> io::Result<u64> {
         io::Error::new(
             io::ErrorKind::InvalidData,
             format!(
-                "{} is damaged: stop the agent, move its state directory aside, and start it again, so that it joins with \
-                 a fresh identity",
+                "file \"{}\" is damaged; stop the agent, move its state directory aside, and restart it \
+                 to rejoin with a new identity",
                 path.display()
             ),
         )

@@ -14,11 +14,11 @@ use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Runs beside one PostgreSQL server and keeps it, together with its peers, highly available.
+/// Manage one node of a highly available PostgreSQL cluster
 #[derive(Parser)]
 #[command(
     name = "pgctl-agent",
-    version,
+    version = proto::VERSION,
     after_help = "\
 Examples:
   pgctl-agent --config /etc/pgctl/node.toml --check-config
@@ -28,23 +28,23 @@ Examples:
 struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The node's configuration, a TOML file
+    /// Node configuration file (TOML)
     #[arg(long, value_name = "FILE", default_value = "/etc/pgctl/node.toml")]
     config: PathBuf,
-    /// Check the configuration, say what is wrong with it, and stop
+    /// Check the configuration, report any errors, and exit
     #[arg(long)]
     check_config: bool,
-    /// Print the effective configuration, and where each value came from, and stop
+    /// Print the effective configuration with the source of each value, and exit
     #[arg(long)]
     dump_config: bool,
-    /// End when standard input does: how an agent starts the one of a new cluster beside it
+    /// Exit when standard input closes (used for the new cluster of a major upgrade)
     #[arg(long, hide = true)]
     beside: bool,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Ends the node's server when its lease is over; the agent starts it by itself
+    /// Kill PostgreSQL when the lease expires (started automatically by the agent)
     Guard(GuardArguments),
 }
 
@@ -109,11 +109,16 @@ fn check(loaded: &Loaded) -> ExitCode {
     let refused = postgres.map(|postgres| refused_settings(&server_config(&loaded.config, postgres, None)));
     match refused {
         Some(Ok(refused)) if !refused.is_empty() => {
-            telemetry::complain(format!("PostgreSQL refuses\n  {}", refused.join("\n  ")));
+            telemetry::complain(format!(
+                "PostgreSQL rejects these settings:\n  {}",
+                refused.join("\n  ")
+            ));
             return ExitCode::from(ConfigError::EXIT_CODE);
         }
         Some(Err(error)) => {
-            telemetry::complain(format!("warning: the server's settings were not tried: {error}"));
+            telemetry::complain(format!(
+                "warning: could not validate the PostgreSQL settings: {error}"
+            ));
         }
         Some(Ok(_)) | None => {}
     }
@@ -124,7 +129,9 @@ fn check(loaded: &Loaded) -> ExitCode {
 fn print(text: &str) -> ExitCode {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            telemetry::complain(format!("pgctl-agent: standard output cannot be written: {error}"));
+            telemetry::complain(format!(
+                "pgctl-agent: could not write to standard output: {error}"
+            ));
             ExitCode::FAILURE
         }
         _ => ExitCode::SUCCESS,

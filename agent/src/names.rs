@@ -23,6 +23,8 @@ const ADDRESSES: usize = 4;
 /// How old an answer may be for a new connection, and how long that waits for a newer one if there is an older.
 const FOR_A_CONNECTION: Duration = Duration::from_secs(1);
 const NEWER_WITHIN: Duration = Duration::from_millis(100);
+/// A name that has never resolved may belong to a host that is still starting, so its warning is delayed.
+const WARN_AFTER: Duration = Duration::from_secs(60);
 
 /// What is known of names. Clones share it.
 #[derive(Clone)]
@@ -42,7 +44,9 @@ struct Entry {
     last: Option<(Instant, Instant)>,
     /// When those began that have not ended.
     under_way: Vec<Instant>,
-    failing: bool,
+    /// When the current series of failures began.
+    failing_since: Option<Instant>,
+    warned: bool,
 }
 
 /// The resolver of the operating system.
@@ -104,7 +108,7 @@ impl Names {
             shared.take(&name, begun, found);
         });
         if let Err(error) = &started {
-            tracing::warn!(%error, "there is no thread to look names up: raise the limit on threads");
+            tracing::warn!(%error, "could not start a thread to resolve host names; raise the thread limit");
         }
         started.is_ok()
     }
@@ -164,25 +168,35 @@ impl Shared {
         if entry.last.is_none_or(|(newest, _)| begun >= newest) {
             entry.last = Some((begun, Instant::now()));
             let found = found.and_then(|found| match found.is_empty() {
-                true => Err(io::Error::other("it has no address")),
+                true => Err(io::Error::other("host name has no address")),
                 false => Ok(found),
             });
             match found {
                 Ok(mut found) => {
                     found.truncate(ADDRESSES);
                     if entry.addresses != found && !entry.addresses.is_empty() {
-                        tracing::info!(name, before = ?entry.addresses, now = ?found, "a name has another address");
+                        tracing::info!(
+                            name,
+                            before = listed(&entry.addresses),
+                            now = listed(&found),
+                            "host name resolves to a new address"
+                        );
                     }
-                    entry.failing = false;
+                    entry.failing_since = None;
+                    entry.warned = false;
                     entry.addresses = found;
                 }
                 // What was found before is more than nothing.
-                Err(error) if !entry.failing => {
-                    entry.failing = true;
-                    tracing::warn!(
-                        name, %error, used = ?entry.addresses,
-                        "an agent's name cannot be looked up, and its last address is used: mend its record"
-                    );
+                Err(error) if !entry.warned => {
+                    let since = *entry.failing_since.get_or_insert_with(Instant::now);
+                    if !entry.addresses.is_empty() || since.elapsed() >= WARN_AFTER {
+                        entry.warned = true;
+                        tracing::warn!(
+                            name, %error, used = listed(&entry.addresses),
+                            "could not resolve the host name of an agent, using its last known address if \
+                             any; check the DNS record"
+                        );
+                    }
                 }
                 Err(_) => {}
             }
@@ -190,6 +204,11 @@ impl Shared {
         drop(book);
         self.ended.send_modify(|ended| *ended += 1);
     }
+}
+
+fn listed(addresses: &[SocketAddr]) -> String {
+    let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    addresses.join(", ")
 }
 
 #[cfg(test)]

@@ -19,7 +19,8 @@ pub fn read(text: &str, slot: &str) -> Result<OtherSite, String> {
     let known = |name: &str| TLS.contains(&name) || USED.contains(&name) || name == "dbname";
     if let Some((keyword, _)) = options.iter().find(|(keyword, _)| !known(keyword.name)) {
         return Err(format!(
-            "{} has no meaning here: of the other site host, port, user, password and {} are asked for",
+            "connection option \"{}\" is not supported for a source cluster; valid options are host, \
+             port, user, password, {}",
             keyword.name,
             TLS.join(", ")
         ));
@@ -27,29 +28,39 @@ pub fn read(text: &str, slot: &str) -> Result<OtherSite, String> {
     let needed = |name: &str| {
         let value = options.get(name).filter(|value| !value.is_empty());
         value.ok_or_else(|| {
-            format!("it has no {name}: such as host=10.1.0.1,10.1.0.2 port=5432 user=site password=...")
+            format!(
+                "connection string has no {name} (example: host=10.1.0.1,10.1.0.2 port=5432 user=site \
+                 password=...)"
+            )
         })
     };
     let hosts: Vec<&str> = needed("host")?.split(',').map(str::trim).collect();
     if let Some(odd) = hosts.iter().find(|host| host.is_empty() || host.starts_with('/')) {
-        return Err(format!("{odd:?} is no host that other machines reach"));
+        return Err(format!(
+            "invalid host {odd:?}: must be a host name or an IP address"
+        ));
     }
     let ports = options.get("port").unwrap_or_default().split(',');
     let ports = ports.filter(|port| !port.is_empty()).map(|port| {
         let number = port.trim().parse::<u16>().ok().filter(|port| *port > 0);
-        number.ok_or_else(|| format!("{port:?} is no port"))
+        number.ok_or_else(|| format!("invalid port number: {port:?}"))
     });
     let mut ports: Vec<u16> = ports.collect::<Result<_, _>>()?;
     if ports.len() < 2 {
         ports = vec![ports.first().copied().unwrap_or(PORT); hosts.len()];
     }
     if ports.len() != hosts.len() {
-        return Err(format!("it has {} hosts and {} ports", hosts.len(), ports.len()));
+        return Err(format!(
+            "connection string has {} hosts and {} ports",
+            hosts.len(),
+            ports.len()
+        ));
     }
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     if !slot.chars().all(allowed) || slot.len() > 63 {
         return Err(format!(
-            "{slot:?} is no name of a slot: lower-case letters, digits and _"
+            "invalid replication slot name {slot:?}: use at most 63 lowercase letters, digits and \
+             underscores"
         ));
     }
     let tls = TLS
@@ -86,14 +97,14 @@ mod tests {
         for (text, slot, why) in [
             ("host=a user=u", "", "no password"),
             ("user=u password=p", "", "no host"),
-            ("host=/tmp user=u password=p", "", "no host that"),
+            ("host=/tmp user=u password=p", "", "/tmp"),
             ("host=a,b port=1,2,3 user=u password=p", "", "2 hosts and 3 ports"),
             (
                 "host=a user=u password=p connect_timeout=3",
                 "",
-                "connect_timeout has no meaning",
+                "connect_timeout",
             ),
-            ("host=a user=u password=p", "A slot", "no name of a slot"),
+            ("host=a user=u password=p", "A slot", "A slot"),
             ("host=a nonsense", "", "="),
         ] {
             let said = read(text, slot).expect_err(text);

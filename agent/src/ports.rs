@@ -32,17 +32,15 @@ pub enum ProposeError {
     Rejected(#[from] Rejected),
     /// No Raft leader could be reached within the deadline; the command was not accepted by anyone.
     #[error(
-        "no Raft leader within {waited:?} ({detail}): a majority of the agents must run and reach each other; \
-         see `pgctl status` on each node"
+        "could not reach a Raft leader within {waited:.1?} ({detail}); run \"pgctl status\" on each node \
+         to check that a majority of the agents are running and connected"
     )]
     NoLeader { waited: Duration, detail: String },
     /// The Raft leader took the command, and its answer did not come: it may or may not have been carried out.
-    #[error(
-        "the outcome is unknown ({detail}): look with `pgctl events`; the same request id may be sent again"
-    )]
+    #[error("outcome is unknown ({detail}); check \"pgctl events\", or retry with the same request ID")]
     Unknown { detail: String },
     /// This node's consensus has stopped.
-    #[error("the consensus of this node has stopped ({detail}): restart the agent, and read its log")]
+    #[error("Raft has stopped on this node ({detail}); check the agent's log and restart the agent")]
     Stopped { detail: String },
 }
 

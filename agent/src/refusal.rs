@@ -36,8 +36,8 @@ pub fn request_id(id: String) -> Result<RequestId, Status> {
         return Err(refuse(
             Code::InvalidArgument,
             "bad-request-id",
-            "a request id is 1 to 64 of a-z A-Z 0-9 - _ .",
-            "give each request an id of its own, such as a UUID",
+            "invalid request ID: must be 1 to 64 letters, digits, hyphens, underscores or periods",
+            "Use a unique ID for each request, such as a UUID.",
         ));
     }
     Ok(RequestId(id))

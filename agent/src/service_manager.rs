@@ -51,11 +51,14 @@ fn ask(arguments: &[&str]) -> Option<String> {
         .stderr(Stdio::null());
     let mut child = command
         .spawn()
-        .inspect_err(|error| tracing::warn!(%error, "systemctl cannot be run, so systemd cannot be asked"))
+        .inspect_err(|error| tracing::warn!(%error, "could not run systemctl"))
         .ok()?;
     let said = child.stdout.take().and_then(|output| read_all(output, ANSWER));
     if said.is_none() {
-        tracing::warn!(?arguments, "systemd did not answer within {ANSWER:?}");
+        tracing::warn!(
+            arguments = arguments.join(" "),
+            "systemd did not respond within {ANSWER:?}"
+        );
         let _ = child.kill();
     }
     // It has closed its output, or was killed: its end is near. Its status says nothing that its words do not.

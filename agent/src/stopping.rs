@@ -70,7 +70,7 @@ pub fn on_signal(running: Stoppable, ends_with: EndsWith) -> anyhow::Result<watc
         let asked = tokio::task::spawn_blocking(service_manager::stops_the_machine).await;
         if matches!(asked, Ok(true)) {
             tracing::info!(
-                "the machine is being stopped: so is the server, after a switchover if it is the primary"
+                "host is shutting down: stopping PostgreSQL, after a switchover if it is the primary"
             );
             tokio::select! {
                 () = running.stop() => {}
@@ -78,7 +78,7 @@ pub fn on_signal(running: Stoppable, ends_with: EndsWith) -> anyhow::Result<watc
             }
         } else {
             tracing::info!(
-                "told to stop; the server runs on for the next agent, a primary until its lease ends"
+                "received stop request; PostgreSQL keeps running (a primary only until its lease expires)"
             );
         }
         sender.send_replace(true);
@@ -93,18 +93,14 @@ pub async fn ended_without_a_word(node: &Node) -> anyhow::Error {
     tokio::time::timeout(Duration::from_secs(1), consensus_failed(node))
         .await
         .unwrap_or_else(|_| {
-            anyhow::anyhow!(
-                "a part of the agent has ended without a word, which it never should; the agent is to be restarted"
-            )
+            anyhow::anyhow!("an internal task exited unexpectedly; the agent must be restarted")
         })
 }
 
 /// Comes back when this node's consensus has ended.
 pub async fn consensus_failed(node: &Node) -> anyhow::Error {
     let error = node.consensus.failed().await;
-    anyhow::anyhow!(
-        "the consensus of this node has stopped: {error}; the agent ends, so that it can start afresh"
-    )
+    anyhow::anyhow!("agent is exiting because Raft has stopped on this node: {error}")
 }
 
 /// Ends the server if this node holds a lease, and waits for it, and for the watchdog to be closed upon its receipt.

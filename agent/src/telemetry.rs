@@ -4,9 +4,11 @@ use crate::config::{Log, LogFormat};
 use std::fmt::Display;
 use std::io::{Stderr, Write};
 use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 
 /// Priorities as the journal takes them at the beginning of a line (sd-daemon(3)).
 const CRITICAL: &str = "<2>";
@@ -14,6 +16,19 @@ const ERROR: &str = "<3>";
 const WARNING: &str = "<4>";
 const INFO: &str = "<6>";
 const DEBUG: &str = "<7>";
+
+static RAFT_IS_STOPPING: AtomicBool = AtomicBool::new(false);
+
+/// Discards openraft's errors from now on: during its shutdown it logs one for every closed channel. The Raft store
+/// logs its own write errors.
+pub fn expect_raft_shutdown() {
+    RAFT_IS_STOPPING.store(true, Ordering::SeqCst);
+}
+
+fn is_logged(event: &Metadata<'_>) -> bool {
+    let raft_error = *event.level() == Level::ERROR && event.target().starts_with("openraft");
+    !(raft_error && RAFT_IS_STOPPING.load(Ordering::SeqCst))
+}
 
 /// Sends the log to standard error, where systemd picks it up. `level` is a level or tracing's directives.
 ///
@@ -32,12 +47,13 @@ pub fn start(log: &Log) -> Result<(), String> {
     if output.journal {
         std::panic::set_hook(Box::new(move |panic| output.tell(CRITICAL, panic)));
     }
+    let output = output.with_filter(is_logged);
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
     match log.format {
         LogFormat::Json => builder.json().with_writer(output).try_init(),
         LogFormat::Text => builder.with_ansi(false).with_writer(output).try_init(),
     }
-    .map_err(|error| format!("the log cannot be started: {error}"))
+    .map_err(|error| format!("could not initialize logging: {error}"))
 }
 
 /// Tells why the program ends, to whoever started it: a person, or systemd.

@@ -70,7 +70,7 @@ impl Tls {
         let (known, _) = store.add_parsable_certificates(roots.iter().cloned());
         if known == 0 && terms.demand != Demand::Nothing {
             return Err(TlsError::Unusable(
-                "it holds no certificate of an authority".to_owned(),
+                "root certificate file contains no CA certificate".to_owned(),
             ));
         }
         let provider = Arc::new(default_provider());

@@ -19,8 +19,9 @@ pub enum TlsError {
     #[error("{}: {why}", .file.display())]
     File { file: PathBuf, why: String },
     #[error(
-        "root certificate file {:?} does not exist: get it (`pgctl dsn --tls FILE` writes the cluster's), name another with \
-         sslrootcert, or leave the server unverified with sslmode=require",
+        "root certificate file {:?} does not exist; export the cluster's CA with \"pgctl dsn --tls \
+         FILE\", specify another file with sslrootcert, or disable server verification with \
+         sslmode=require",
         .0.display().to_string()
     )]
     NoAuthority(PathBuf),
@@ -128,7 +129,7 @@ impl TlsOptions {
         let wanted: Vec<_> = wanted.map(|(_, version)| *version).collect();
         match wanted.is_empty() {
             true => Err(TlsError::Unusable(
-                "ssl_max_protocol_version: nothing older than TLSv1.2 is spoken here".to_owned(),
+                "ssl_max_protocol_version: versions older than TLSv1.2 are not supported".to_owned(),
             )),
             false => Ok(wanted),
         }
@@ -183,7 +184,9 @@ impl TlsOptions {
         let secret = secret.map_err(|error| {
             unusable(
                 &key,
-                format!("{error:?}: it must hold a key in PEM, without a password"),
+                format!(
+                    "could not read private key: {error}; the key must be in PEM format, without a password"
+                ),
             )
         })?;
         Ok(Some((chain, secret)))
@@ -207,7 +210,9 @@ fn is_private(key: &Path) -> Result<(), TlsError> {
     let others = if found.uid() == 0 { 0o027 } else { 0o077 };
     match found.permissions().mode() & others {
         0 => Ok(()),
-        _ => Err(refused("others can read the key: chmod 600 it".to_owned())),
+        _ => Err(refused(
+            "private key file has group or world access; run chmod 600 on it".to_owned(),
+        )),
     }
 }
 

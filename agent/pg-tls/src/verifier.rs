@@ -50,9 +50,11 @@ impl Verifier {
             webpki::Error::CertRevoked => CertificateError::Revoked.into(),
             webpki::Error::UnknownRevocationStatus => CertificateError::UnknownRevocationStatus.into(),
             webpki::Error::CrlExpired { .. } => {
-                Error::General("the list of revoked certificates has expired".to_owned())
+                Error::General("certificate revocation list has expired".to_owned())
             }
-            error => Error::General(format!("the lists of revoked certificates: {error}")),
+            error => Error::General(format!(
+                "could not check the certificate revocation lists: {error}"
+            )),
         })
     }
 }

@@ -41,8 +41,8 @@ pub fn change(asked: &wire::ChangeAccessRequest) -> Result<AccessChange, Status>
     let wrong = |found: String, next: &str| Err(refuse(Code::InvalidArgument, "no-such-access", found, next));
     if asked.name.is_empty() || asked.name.len() > 40 {
         return wrong(
-            format!("{:?} can be nobody's name", asked.name),
-            "see `pgctl access list`",
+            format!("invalid credential name {:?}", asked.name),
+            "List the credentials with \"pgctl access list\".",
         );
     }
     if asked.role.is_empty() {
@@ -54,8 +54,8 @@ pub fn change(asked: &wire::ChangeAccessRequest) -> Result<AccessChange, Status>
             until: WallTime(asked.until_unix_ms),
         }),
         None => wrong(
-            format!("nobody can have the role {}", asked.role),
-            "choose viewer, operator or admin",
+            format!("invalid role \"{}\"", asked.role),
+            "Valid roles are \"viewer\", \"operator\", and \"admin\".",
         ),
     }
 }
@@ -67,11 +67,13 @@ pub fn authorities(visits: &Visits) -> Result<wire::ServerAuthorities, Status> {
             Code::FailedPrecondition,
             "no-secret",
             found,
-            "give the cluster a secret (docs/security.md), or set ssl_cert_file to certificates of your own",
+            "Configure a cluster secret (docs/security.md), or set \"ssl_cert_file\" to your own \
+             certificate.",
         )
     };
     let file = visits.secret_file();
-    let file = file.ok_or_else(|| no_secret("without a secret servers get no certificates".to_owned()))?;
+    let file = file
+        .ok_or_else(|| no_secret("cannot issue server certificates without a cluster secret".to_owned()))?;
     let certificates = trust::authorities_of_servers(file).map_err(|error| no_secret(error.to_string()))?;
     Ok(wire::ServerAuthorities { certificates })
 }
@@ -86,8 +88,8 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
         refuse(
             Code::FailedPrecondition,
             "no-secret",
-            "this agent has no secret to give",
-            "name one in security.secret_file first (docs/security.md)",
+            "this agent has no cluster secret",
+            "Set \"security.secret_file\" first (docs/security.md).",
         )
     };
     let caller = visitor.map(|visitor| visitor.caller.clone()).ok_or_else(nobody)?;
@@ -99,7 +101,7 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
             Code::Internal,
             "secret-unreadable",
             error.to_string(),
-            "mend the file, and invite the node again",
+            "Correct the secret file, then invite the node again.",
         )
     })?;
     Ok(wire::Secret { secret })
@@ -120,8 +122,8 @@ pub async fn audit(visits: &Arc<Visits>, asked: wire::GetAuditRequest) -> Result
         refuse(
             Code::Internal,
             "audit-unreadable",
-            format!("audit.log in the agent's state directory cannot be read: {error}"),
-            "look at its disk and its owner",
+            format!("could not read file \"audit.log\" in the agent's state directory: {error}"),
+            "Check the file's owner and its disk.",
         )
     })?;
     let visits = visits.into_iter().map(|visit| wire::Visit {

@@ -7,6 +7,7 @@ use agent_core::cluster::{
     Applied, ClusterState, FailoverRisk, MemberKind, SyncRule, choose_target, fit_for_switchover,
 };
 use agent_core::ids::{NodeId, RequestId};
+use agent_core::units::{Size, Span};
 use tonic::Status;
 
 /// The member called `name`.
@@ -16,13 +17,13 @@ pub(super) fn member(state: &ClusterState, name: &str) -> Result<NodeId, Status>
     }
     let near = nearest(name, state.members.values().map(|member| member.name.as_str()));
     let hint = near
-        .map(|near| format!("did you mean {near}? "))
+        .map(|near| format!("Did you mean \"{near}\"? "))
         .unwrap_or_default();
-    let message = format!("{name:?} is not a member of {}", state.name);
+    let message = format!("node {name:?} is not a member of cluster \"{}\"", state.name);
     Err(refusal::conflict(
         "not-a-member",
         message,
-        &format!("{hint}choose a node of `pgctl list`"),
+        &format!("{hint}List the nodes with \"pgctl list\"."),
     ))
 }
 
@@ -35,8 +36,8 @@ pub(super) fn switchover_target(
     if state.holder.is_none() {
         return Err(refusal::conflict(
             "no-primary",
-            "there is no primary to switch from",
-            "see `pgctl explain`",
+            "cannot switch over: the cluster has no primary",
+            "Run \"pgctl explain\" to see why.",
         ));
     }
     let view = overview.view();
@@ -65,19 +66,21 @@ pub(super) fn earlier(state: &ClusterState, request: &RequestId) -> Result<Optio
 pub(super) fn new_member(state: &ClusterState, name: &str, peer: &str) -> Result<String, Status> {
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
     if !(1..=40).contains(&name.len()) || !name.chars().all(allowed) {
-        let message = format!("{name:?} is no node name: it must be 1 to 40 of a-z 0-9 _ -");
+        let message = format!(
+            "invalid node name {name:?}: must be 1 to 40 lowercase letters, digits, underscores or hyphens"
+        );
         return Err(refusal::invalid(
             "bad-name",
             message,
-            "choose another name, the one in its node.toml",
+            "Use the value of \"node.name\" in the node's node.toml.",
         ));
     }
     let Some(peer) = HostPort::parse(peer) else {
-        let message = format!("{peer:?} is no address of an agent");
+        let message = format!("invalid agent address {peer:?}");
         return Err(refusal::invalid(
             "bad-peer",
             message,
-            "give host:port of its gRPC port, such as 10.0.0.4:7432",
+            "Specify the agent's gRPC address as host:port, such as 10.0.0.4:7432.",
         ));
     };
     let peer = peer.to_string();
@@ -87,11 +90,11 @@ pub(super) fn new_member(state: &ClusterState, name: &str, peer: &str) -> Result
         .find(|member| member.peer == peer && member.name != name)
     {
         Some(other) => {
-            let message = format!("{} is reached at {peer} already", other.name);
+            let message = format!("node \"{}\" already uses address {peer}", other.name);
             Err(refusal::conflict(
                 "peer-taken",
                 message,
-                "give the new node's own address",
+                "Specify the address of the new node.",
             ))
         }
         None => Ok(peer),
@@ -107,18 +110,18 @@ pub(super) fn leaving_member(
 ) -> Result<NodeId, Status> {
     let node = member(state, name)?;
     if state.holder == Some(node) {
-        let message = format!("{name} is the primary");
+        let message = format!("cannot remove node \"{name}\": it is the primary");
         return Err(refusal::conflict(
             "holder-stays",
             message,
-            "pgctl switchover to another node first",
+            "Run \"pgctl switchover\" first.",
         ));
     }
     // Commits may wait for one that is gone for good; one that lives is let go first.
     let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (answers(node) || !rule.names_data());
     if state.sync.iter().any(must_leave) {
-        let message = format!("{name} is in the synchronous set");
-        let next = format!("take it out first: pgctl member maintenance {name} on");
+        let message = format!("cannot remove node \"{name}\": it is in the synchronous set");
+        let next = format!("Run \"pgctl member maintenance {name} on\" first.");
         return Err(refusal::conflict("in-synchronous-set", message, &next));
     }
     Ok(node)
@@ -132,11 +135,11 @@ pub(super) fn allow_failover(
 ) -> Result<(), Status> {
     let to = state.name_of(risk.target);
     if state.holder == Some(risk.target) {
-        let message = format!("{to} holds the newest epoch already");
+        let message = format!("node \"{to}\" is already the lease holder");
         return Err(refusal::conflict(
             "already-primary",
             message,
-            "see `pgctl explain` for what it waits for",
+            "If the node does not accept writes, run \"pgctl explain\".",
         ));
     }
     if state
@@ -144,15 +147,15 @@ pub(super) fn allow_failover(
         .get(&risk.target)
         .is_some_and(|member| member.kind == MemberKind::Witness)
     {
-        let message = format!("{to} is a witness and has no data");
-        return Err(refusal::conflict("witness", message, "choose a data node"));
+        let message = format!("node \"{to}\" is a witness and has no data");
+        return Err(refusal::conflict("witness", message, "Choose a data node."));
     }
     if !risk.target_ready {
-        let message = format!("{to} does not answer, or its server is not a running standby");
+        let message = format!("node \"{to}\" does not respond, or its server is not a running standby");
         return Err(refusal::conflict(
             "target-is-gone",
             message,
-            "start it, or choose another node of `pgctl list`",
+            "Start the node, or choose another one from \"pgctl list\".",
         ));
     }
     if risk.acknowledged_is_safe || accept_data_loss {
@@ -160,14 +163,13 @@ pub(super) fn allow_failover(
     }
     let bytes = risk
         .bytes
-        .map_or_else(|| "an unknown number of".to_owned(), |bytes| bytes.to_string());
-    let span = risk.span.map_or_else(
-        || "unknown".to_owned(),
-        |span| format!("{:.1} s", span.as_secs_f64()),
-    );
+        .map_or_else(|| "an unknown amount".to_owned(), |bytes| Size(bytes).to_string());
+    let span = risk
+        .span
+        .map_or_else(|| "an unknown period".to_owned(), |span| Span(span).to_string());
     Err(refusal::conflict(
         "data-loss-not-accepted",
-        format!("{to} may lack acknowledged commits: {bytes} bytes of WAL, from a span of {span}"),
-        "bring back the nodes that `pgctl explain` names, or repeat with --accept-data-loss",
+        format!("node \"{to}\" may lack acknowledged commits: {bytes} of WAL, written over {span}"),
+        "Start the nodes that \"pgctl explain\" lists, or retry with --accept-data-loss.",
     ))
 }

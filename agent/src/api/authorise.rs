@@ -53,8 +53,8 @@ where
             let unknown = refuse(
                 Code::Unauthenticated,
                 "nobody",
-                "it is not known who asks",
-                "restart this agent, and report it: this should never be seen",
+                "internal error: request has no client identity",
+                "Restart this agent and report the error as a bug.",
             );
             return Box::pin(std::future::ready(Ok(unknown.into_http())));
         };
@@ -90,7 +90,7 @@ where
             let outcome = refused.map_or_else(|| "taken".to_owned(), |status| status.message().to_owned());
             let what = answer.extensions().get::<Told>().map(|told| told.0.clone());
             let what = what.unwrap_or_default();
-            tracing::info!(method, by = %visitor.caller, from = %visitor.from, what, outcome, "a request");
+            tracing::info!(method, by = %visitor.caller, from = %visitor.from, what, outcome, "API request");
             note(visits, visitor, method, what, outcome).await;
             Ok(answer)
         })
@@ -108,18 +108,18 @@ fn too_often() -> Status {
     refuse(
         Code::ResourceExhausted,
         "too-often",
-        "there were more than a hundred changes from there in a moment",
-        "wait for some seconds; look for a program that repeats itself: pgctl audit log",
+        "rate limit exceeded: more than 100 change requests from this client in a short time",
+        "Retry in a few seconds. Check \"pgctl audit log\" for a program that repeats requests.",
     )
 }
 
 fn revoked(visitor: &Visitor, method: &str) -> Status {
-    tracing::warn!(method, by = %visitor.caller, from = %visitor.from, "refused: the access was taken back");
+    tracing::warn!(method, by = %visitor.caller, from = %visitor.from, "request rejected: credential was revoked");
     refuse(
         Code::PermissionDenied,
         "access-revoked",
-        "this access was taken back",
-        "ask somebody who may read the cluster's secret for another one",
+        "credential was revoked",
+        "Request a new credential from an administrator who can read the cluster secret.",
     )
 }
 
@@ -129,10 +129,11 @@ fn refusal(visitor: &Visitor, needed: Role, method: &str) -> Status {
         Code::PermissionDenied,
         "not-allowed",
         format!(
-            "{method} needs the role {needed}, and this access is {}",
+            "permission denied: {method} requires role \"{needed}\", but the credential is for {}",
             visitor.caller
         ),
-        "ask somebody who may read the cluster's secret for another access: pgctl access grant NAME --role ROLE",
+        "Ask an administrator who can read the cluster secret to run \"pgctl access grant NAME --role \
+         ROLE\".",
     )
 }
 

@@ -116,7 +116,7 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
-        understood(&state, "switchovers at a time to come")?;
+        understood(&state, "scheduled switchovers")?;
         let to = Some(to).filter(|to| !to.is_empty());
         let planned = PlannedSwitchover {
             request: request.clone(),
@@ -126,7 +126,7 @@ impl Control for ControlService {
         self.change(Command::PlanSwitchover {
             request: Some(request),
             planned: Some(planned).filter(|_| due_unix_ms > 0),
-            why: "an operator took it back".to_owned(),
+            why: "canceled by an operator".to_owned(),
             at: now(),
         })
         .await
@@ -233,10 +233,11 @@ impl Control for ControlService {
                 tonic::Code::Aborted,
                 "settings-changed",
                 format!(
-                    "the settings have version {} now, the change was made from {version}",
+                    "settings were changed concurrently: the current version is {}, but the change is \
+                     based on version {version}",
                     state.settings.version
                 ),
-                "read the settings again and repeat the change",
+                "Review the current settings, then retry the change.",
             ));
         }
         let watchdogs = settings::Watchdogs::of(&state, &self.overview.view());
@@ -371,7 +372,7 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
-        understood(&state, "tags that are set by pgctl")?;
+        understood(&state, "setting tags with pgctl")?;
         let set = set.into_iter().map(|(name, value)| (name, Some(value)));
         self.change(Command::TagMember {
             request,
@@ -394,7 +395,7 @@ impl Control for ControlService {
         request: Request<wire::ChangeAccessRequest>,
     ) -> Result<Response<wire::Change>, Status> {
         let asked = request.into_inner();
-        understood(&self.consensus.state(), "accesses that are listed and taken back")?;
+        understood(&self.consensus.state(), "listing and revoking credentials")?;
         self.change(Command::ChangeAccess {
             change: access::change(&asked)?,
             request: request_id(asked.request)?,
@@ -409,7 +410,7 @@ impl Control for ControlService {
         request: Request<wire::ChangePasswordsRequest>,
     ) -> Result<Response<wire::Change>, Status> {
         let request = request_id(request.into_inner().request)?;
-        understood(&self.consensus.state(), "passwords that change")?;
+        understood(&self.consensus.state(), "password rotation")?;
         self.change(Command::ChangeSecrets {
             request,
             secrets: new_secrets(),
@@ -513,7 +514,7 @@ impl Control for ControlService {
         let asked = request.into_inner();
         let request = request_id(asked.request.clone())?;
         let state = self.consensus.state();
-        understood(&state, "restarts of one server after the other")?;
+        understood(&state, "rolling restarts")?;
         let command = restarts::command(&state, request, &asked, now())?;
         self.change(command).await
     }
@@ -524,7 +525,7 @@ impl Control for ControlService {
     ) -> Result<Response<wire::Change>, Status> {
         let wire::ReloadServerRequest { request, name } = request.into_inner();
         request_id(request)?;
-        own_server::check(self.consensus.as_ref(), &name, "have its server reload")?;
+        own_server::check(self.consensus.as_ref(), &name, "reload its server")?;
         let reply = own_server::done("not-reloaded", &name, self.server.reload().await)?;
         self.announce(
             "server-reloaded",
@@ -540,7 +541,7 @@ impl Control for ControlService {
     ) -> Result<Response<wire::Change>, Status> {
         let wire::CopyAnewRequest { request, name } = request.into_inner();
         request_id(request)?;
-        own_server::check(self.consensus.as_ref(), &name, "copy its data anew")?;
+        own_server::check(self.consensus.as_ref(), &name, "reinitialize its data directory")?;
         own_server::done("not-copied", &name, self.server.copy_anew().await)
     }
 
@@ -563,7 +564,7 @@ impl Control for ControlService {
             even_primary,
         } = request.into_inner();
         let state = self.consensus.state();
-        let node = fence::target(&state, &name, even_primary || !off, "turn off")?;
+        let node = fence::target(&state, &name, even_primary || !off, "power off")?;
         let leader = self.consensus.raft_leader();
         let test = fence::test(&state, self.devices.as_ref(), node, off, leader).await;
         Ok(Response::new(test))

@@ -88,7 +88,7 @@ impl ControlService {
     /// The end of a pause; 0 where it has none.
     pub(super) fn ends_at(&self, unix_ms: u64) -> Result<Option<WallTime>, Status> {
         if unix_ms > 0 {
-            understood(&self.consensus.state(), "pauses that end by themselves")?;
+            understood(&self.consensus.state(), "pauses with an end time")?;
         }
         Ok(Some(WallTime(unix_ms)).filter(|_| unix_ms > 0))
     }
@@ -110,7 +110,7 @@ pub(super) fn understood(state: &ClusterState, what: &str) -> Result<(), Status>
     }
     Err(refusal::conflict(
         "not-understood-by-all",
-        format!("not every agent knows {what}"),
-        "update the agents that `pgctl status` names",
+        format!("not every agent supports {what}"),
+        "Upgrade the agents that \"pgctl status\" lists as outdated.",
     ))
 }

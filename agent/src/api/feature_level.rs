@@ -27,11 +27,11 @@ pub(super) fn feature_level(
     let why = |node: NodeId| match (told(node), lossy) {
         (Some(level), _) if level >= newest => None,
         (Some(0), Some(leader)) if node != leader && node != me => Some(format!(
-            "not known while the older agent of {} is the Raft leader",
+            "unknown while the older agent of {} is the Raft leader",
             state.name_of(leader)
         )),
-        (Some(level), _) => Some(format!("its agent understands level {level}: upgrade it")),
-        (None, _) => Some("not heard of: start its agent, or remove the member".to_owned()),
+        (Some(level), _) => Some(format!("agent supports only level {level}: upgrade it")),
+        (None, _) => Some("no report received: start the agent, or remove the member".to_owned()),
     };
     let held_back_by = state.members.iter().filter_map(|(node, member)| {
         let why = why(*node).filter(|_| state.level < newest)?;

@@ -26,8 +26,8 @@ pub(super) fn target(
     if state.holder == Some(node) && !even_primary {
         return Err(refusal::conflict(
             "is-the-primary",
-            format!("{name} is the primary: to {what} it is a failover, and clients notice"),
-            "pgctl switchover first; or repeat with --yes-fence-primary",
+            format!("cannot {what} node \"{name}\" without causing a failover: it is the primary"),
+            "Run \"pgctl switchover\" first, or retry with --yes-fence-primary.",
         ));
     }
     Ok(node)
@@ -54,15 +54,18 @@ pub(super) fn confirmed(
     if state.holder != Some(node) {
         return Err(refusal::conflict(
             "not-the-holder",
-            format!("{name} does not hold the newest epoch: nothing waits for it to be off"),
-            "see `pgctl explain` for what the cluster waits for",
+            format!("node \"{name}\" is not the lease holder and needs no fence confirmation"),
+            "Run \"pgctl explain\" to see what the cluster is waiting for.",
         ));
     }
     if let Some(age) = overview.report_age(node).filter(|age| *age < ALIVE) {
         return Err(refusal::conflict(
             "it-is-on",
-            format!("{name} has reported {} ms ago: it is not off", age.as_millis()),
-            "turn the machine off first, and look at it",
+            format!(
+                "node \"{name}\" is not powered off: it sent a report {} ms ago",
+                age.as_millis()
+            ),
+            "Power off the machine and verify that it is off, then retry.",
         ));
     }
     Ok(StonithProof {

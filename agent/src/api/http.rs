@@ -132,7 +132,7 @@ async fn accept(
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "the HTTP port cannot accept a connection");
+                tracing::warn!(%error, "could not accept HTTP connection");
                 // Out of file descriptors, most likely: the listener would report it again and again without a pause.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
@@ -148,7 +148,7 @@ async fn accept(
                 match door.accept(stream).await {
                     Ok(Visit::Plain(stream)) => converse(stream, limits.idle, answers).await,
                     Ok(Visit::Tls(stream)) => converse(stream, limits.idle, answers).await,
-                    Err(error) => tracing::trace!(%error, "an HTTP connection did not begin"),
+                    Err(error) => tracing::trace!(%error, "could not establish HTTP connection"),
                 }
             }),
         };
@@ -185,7 +185,7 @@ where
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
         // Port scanners and clients that go away are not worth more.
-        tracing::trace!(%error, "an HTTP connection ended early");
+        tracing::trace!(%error, "HTTP connection closed unexpectedly");
     }
 }
 

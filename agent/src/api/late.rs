@@ -4,6 +4,7 @@ use futures::future::BoxFuture;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
+use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
@@ -12,25 +13,28 @@ use tonic::server::NamedService;
 /// Answers `UNAVAILABLE` until the service it stands for is there.
 pub struct Late<S> {
     service: Arc<OnceLock<S>>,
-}
-
-impl<S> Default for Late<S> {
-    fn default() -> Self {
-        Late {
-            service: Arc::default(),
-        }
-    }
+    waiting_for: watch::Receiver<Vec<String>>,
 }
 
 impl<S> Clone for Late<S> {
     fn clone(&self) -> Self {
         Late {
             service: self.service.clone(),
+            waiting_for: self.waiting_for.clone(),
         }
     }
 }
 
 impl<S> Late<S> {
+    /// `waiting_for` has the reasons why the node has not joined a cluster, which are reported to clients.
+    #[must_use]
+    pub fn new(waiting_for: watch::Receiver<Vec<String>>) -> Self {
+        Late {
+            service: Arc::default(),
+            waiting_for,
+        }
+    }
+
     /// From now on `service` answers. A second one is ignored.
     pub fn open(&self, service: S) {
         let _ = self.service.set(service);
@@ -64,9 +68,19 @@ where
                 Box::pin(async move { service.call(request).await })
             }
             None => {
-                let status = Status::unavailable(
-                    "this agent does not belong to a cluster yet: its log says which members it waits for",
-                );
+                let reasons = self.waiting_for.borrow().join("; ");
+                let mut status = Status::unavailable(match reasons.is_empty() {
+                    true => "this agent is starting up".to_owned(),
+                    // The message travels in an HTTP/2 header, whose size is limited.
+                    false => format!("this agent does not belong to a cluster yet: {reasons:.2000}"),
+                });
+                // The client would mistake a rejection quoted from a peer for its own authentication failure.
+                if trust::refused(&status).is_some() {
+                    status = Status::unavailable(
+                        "this agent does not belong to a cluster yet: another member rejected its \
+                         credentials; check the agent's log",
+                    );
+                }
                 Box::pin(std::future::ready(Ok(status.into_http())))
             }
         }

@@ -9,7 +9,8 @@ const BACKLOG: i32 = 1024;
 /// A port that cannot be had.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{key}: cannot listen on {address} ({source}): see what uses it with `ss -ltnp`, or choose another address or port"
+    "{key}: could not listen on {address}: {source}; check what uses the port with \"ss -ltnp\", or \
+     choose another address or port"
 )]
 pub struct BindError {
     /// The key of the configuration that names the address.

@@ -16,8 +16,8 @@ pub(super) fn check(consensus: &dyn Consensus, name: &str, what: &str) -> Result
     let peer = state.members.get(&node).map(|member| member.peer.clone());
     Err(refusal::conflict(
         "not-its-agent",
-        format!("only the agent of {name} can {what}"),
-        &format!("ask it: --endpoint {}", peer.unwrap_or_default()),
+        format!("only the agent of node \"{name}\" can {what}"),
+        &format!("Retry with \"--endpoint {}\".", peer.unwrap_or_default()),
     ))
 }
 
@@ -30,8 +30,8 @@ pub(super) fn done(
         Ok(()) => Ok(Response::new(wire::Change { changed: true })),
         Err(why) => Err(refusal::conflict(
             id,
-            format!("{name}: {why}"),
-            "see `pgctl list`",
+            format!("node \"{name}\": {why}"),
+            "Check the node with \"pgctl list\".",
         )),
     }
 }

@@ -78,7 +78,7 @@ pub(super) fn follow(service: &ControlService, watched: Watched) -> ProgressStre
             () = tell.closed() => {}
             ended = tokio::time::timeout(deadline, work) => if ended.is_err() {
                 let waited = began.elapsed().as_secs();
-                let text = format!("{} is neither done nor given up after {waited} s", watched.request);
+                let text = format!("request {} has not finished after {waited} s", watched.request);
                 // Fails only if nobody listens any more.
                 let _ = tell.send(Err(refusal::unknown_outcome(text))).await;
             },
@@ -104,7 +104,7 @@ async fn tell_stages(
         } else if states.changed().await.is_err() {
             let _ = tell
                 .send(Err(refusal::unknown_outcome(
-                    "the agent that was asked is stopping",
+                    "the agent handling the request is stopping",
                 )))
                 .await;
             return;
@@ -155,11 +155,12 @@ fn switchover_stage(state: &ClusterState, watched: &Watched) -> Option<Stage> {
     {
         let (from, to) = (state.name_of(running.from), state.name_of(running.to));
         return Some(match running.phase {
-            SwitchoverPhase::Preparing => {
-                under_way("preparing", format!("{to} is checked and catches up with {from}"))
-            }
+            SwitchoverPhase::Preparing => under_way(
+                "preparing",
+                format!("checking {to} and waiting for it to catch up with {from}"),
+            ),
             SwitchoverPhase::Stopping => {
-                under_way("stopping", format!("{from} closes its gate and shuts down"))
+                under_way("stopping", format!("stopping writes and shutting down {from}"))
             }
         });
     }
@@ -183,7 +184,7 @@ fn failover_stage(state: &ClusterState, watched: &Watched) -> Option<Stage> {
     {
         return Some(under_way(
             "ordered",
-            format!("{to} is to be promoted as soon as the old primary is fenced"),
+            format!("{to} will be promoted as soon as the old primary is fenced"),
         ));
     }
     if !state
@@ -213,7 +214,10 @@ fn failover_stage(state: &ClusterState, watched: &Watched) -> Option<Stage> {
         .find(|event| event.kind == "failover-order-dropped");
     Some(over(
         false,
-        dropped.map_or_else(|| "the order was dropped".to_owned(), |event| event.text.clone()),
+        dropped.map_or_else(
+            || "the failover request was canceled".to_owned(),
+            |event| event.text.clone(),
+        ),
     ))
 }
 
@@ -227,21 +231,18 @@ fn opening(state: &ClusterState, watched: &Watched, why: &str) -> Stage {
         let holder = state.holder.map(|node| state.name_of(node)).unwrap_or_default();
         return over(
             false,
-            format!("{to} was granted an epoch, and lost it to {holder} before this was told: {why}"),
+            format!("{to} was granted an epoch, but {holder} has since replaced it: {why}"),
         );
     }
     if opened {
         over(
             true,
             format!(
-                "{to} serves clients in epoch {} on timeline {}",
+                "{to} is the primary in epoch {} on timeline {}",
                 state.epoch, state.timeline
             ),
         )
     } else {
-        under_way(
-            "granted",
-            format!("{to} holds epoch {} and is promoted", state.epoch),
-        )
+        under_way("granted", format!("promoting {to} in epoch {}", state.epoch))
     }
 }

@@ -5,6 +5,7 @@
 
 use crate::ports::ProposeError;
 use agent_core::cluster::{Rejected, Unfit};
+use agent_core::units::Span;
 use tonic::{Code, Status};
 
 pub(super) use crate::refusal::refuse;
@@ -27,7 +28,7 @@ pub(super) fn unknown_outcome(message: impl Into<String>) -> Status {
         Code::Unknown,
         "outcome-unknown",
         message,
-        "look with `pgctl status` and `pgctl events` before anything else; the same request id may be sent again",
+        "Check \"pgctl status\" and \"pgctl events\" first. Retrying with the same request ID is safe.",
     )
 }
 
@@ -39,19 +40,19 @@ pub(super) fn of_propose(error: ProposeError) -> Status {
             Code::Unavailable,
             "no-raft-leader",
             format!(
-                "no Raft leader within {} ms ({detail}); nothing was changed",
-                waited.as_millis()
+                "could not reach a Raft leader within {} ({detail}); nothing was changed",
+                Span(waited)
             ),
-            "a majority of the agents must run and reach each other: see `pgctl status` on each node",
+            "A majority of the agents must be running and connected. Run \"pgctl status\" on each node.",
         ),
         ProposeError::Unknown { detail } => unknown_outcome(format!(
-            "the Raft leader took the request, and its answer did not come ({detail})"
+            "the request was sent to the Raft leader, but no result was received: {detail}"
         )),
         ProposeError::Stopped { detail } => refuse(
             Code::Unavailable,
             "consensus-stopped",
-            format!("the consensus of this node has stopped ({detail})"),
-            "ask another agent; restart this one, and read its log",
+            format!("Raft has stopped on this node: {detail}"),
+            "Use another agent. Check the log of this agent and restart it.",
         ),
     }
 }
@@ -62,7 +63,7 @@ fn of_rejection(rejected: Rejected) -> Status {
             Code::Aborted,
             &id,
             message,
-            "read the settings again and repeat the change",
+            "Review the current settings, then retry the change.",
         ),
         Rejected::Conflict { id, message } => conflict(&id, message, ""),
         Rejected::Gate { gates } => {

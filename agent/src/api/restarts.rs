@@ -18,7 +18,7 @@ pub(super) fn command(
 ) -> Result<Command, Status> {
     let act = if asked.cancel {
         RestartAct::End {
-            why: "an operator took it back".to_owned(),
+            why: "canceled by an operator".to_owned(),
         }
     } else {
         let nodes = asked.nodes.iter().map(|name| member(state, name));
@@ -27,7 +27,7 @@ pub(super) fn command(
             return Err(refusal::conflict(
                 "paused",
                 format!("automation is paused: {}", pause.reason),
-                "pgctl resume first: nobody would start the servers again",
+                "Run \"pgctl resume\" first. Servers are not started while the cluster is paused.",
             ));
         }
         RestartAct::Order {

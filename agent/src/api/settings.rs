@@ -24,8 +24,8 @@ pub(super) fn shown(settings: &Settings) -> wire::Settings {
         key,
         value,
         default: String::new(),
-        allowed: "as PostgreSQL has it".to_owned(),
-        doc: "PostgreSQL's own, on every node whose file says nothing else.".to_owned(),
+        allowed: "any value that PostgreSQL accepts".to_owned(),
+        doc: "PostgreSQL parameter. Applies to every node that does not override it in node.toml.".to_owned(),
     });
     wire::Settings {
         version: settings.version,
@@ -66,11 +66,11 @@ pub(super) async fn try_on_a_server(
         Ok(refused) => Err(refusal::invalid(
             "bad-settings",
             refused.join("; "),
-            "`pgctl config check KEY=VALUE` tries values out",
+            "Test values with \"pgctl config check KEY=VALUE\".",
         )),
         // They may be what mends the servers. Each leaves out what it does not take, and says so.
         Err(why) => {
-            tracing::warn!(why, "no server could be asked about its new settings");
+            tracing::warn!(why, "could not validate the new settings on any server");
             Ok(())
         }
     }
@@ -91,7 +91,10 @@ pub(super) fn assigned(settings: &Settings, assignments: &[wire::Assignment]) ->
                 let near = nearest(key, SETTING_KEYS.iter().map(|known| known.name));
                 problems.push(match near {
                     Some(near) => format!("{error}; did you mean {near}?"),
-                    None => format!("{error}: `pgctl config show` lists them"),
+                    None => format!(
+                        "{error}; \"pgctl config show\" lists the settings, and PostgreSQL parameters \
+                         need the prefix \"postgres.\""
+                    ),
                 });
             }
             Err(error) => problems.push(error.to_string()),
@@ -114,8 +117,8 @@ pub(super) fn accepted(
     if assignments.is_empty() {
         return Err(refusal::invalid(
             "nothing-to-change",
-            "no setting was given",
-            "pgctl config set KEY=VALUE",
+            "no setting was specified",
+            "Use \"pgctl config set KEY=VALUE\".",
         ));
     }
     let (changed, mut problems) = assigned(settings, assignments);
@@ -126,7 +129,7 @@ pub(super) fn accepted(
         Err(refusal::invalid(
             "bad-settings",
             problems.join("; "),
-            "`pgctl config check KEY=VALUE` tries values out",
+            "Test values with \"pgctl config check KEY=VALUE\".",
         ))
     }
 }
@@ -195,8 +198,8 @@ impl Watchdogs {
             .filter(|(required, _, check)| *required && !check.holds);
         let told = broken.map(|(_, nodes, check)| {
             format!(
-                "the watchdog that {nodes} requires has no room: {}: {}; raise timing.promise_ms, or lower \
-                 fencing.watchdog_timeout_s there",
+                "lease timing does not fit the watchdog required by {nodes}: {} ({}); raise \
+                 timing.promise_ms, or lower fencing.watchdog_timeout_s there",
                 check.rule, check.arithmetic
             )
         });

@@ -35,7 +35,7 @@ pub(super) async fn direct(
             invalid(
                 "not-a-site",
                 why,
-                "give the connection string of the other cluster's servers",
+                "Specify a connection string for the servers of the source cluster.",
             )
         })?;
         if asked.verify_handover {

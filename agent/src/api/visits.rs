@@ -192,7 +192,7 @@ impl Visits {
             outcome: outcome.to_owned(),
         };
         if let Err(error) = self.append(&visit) {
-            tracing::error!(%error, file = %self.path.display(), "a request could not be written down; it is in this log alone");
+            tracing::error!(%error, file = %self.path.display(), "could not write to the audit log; the request is recorded only in this log");
         }
     }
 

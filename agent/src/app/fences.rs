@@ -7,6 +7,7 @@ use crate::fencing::kernel_lease::{KernelLeasing, Place};
 use crate::fencing::watchdog::{Device, KernelWatchdog, LeaseSight, Watchdog};
 use crate::guard_command::GuardArguments;
 use crate::lease::{self, Lease};
+use agent_core::view::FenceLayerState;
 use anyhow::Context;
 
 impl Agent<'_> {
@@ -28,7 +29,7 @@ impl Agent<'_> {
             .as_command_line(),
         };
         let guard = Guard::start(program)
-            .context("could not start the thread that keeps the guard: raise the limit on threads")?;
+            .context("could not start the guard supervisor thread (check the thread limit)")?;
         Ok(Some(guard))
     }
 
@@ -40,7 +41,12 @@ impl Agent<'_> {
         let place = Place::new(postgres.listen, &self.config.node.state_dir);
         let leasing = KernelLeasing::start(self.config.fencing.kernel_lease, place, lease::clock::read)?;
         let report = leasing.report();
-        tracing::info!(state = ?report.state, detail = report.detail, "kernel lease");
+        let state = match report.state {
+            FenceLayerState::On => "on",
+            FenceLayerState::Off => "off",
+            FenceLayerState::Missing => "missing",
+        };
+        tracing::info!(state, detail = report.detail, "kernel lease");
         Ok(leasing)
     }
 
@@ -55,11 +61,14 @@ impl Agent<'_> {
         let device = KernelWatchdog::at(path);
         match device.look() {
             Err(error) if required => anyhow::bail!(
-                "fencing.watchdog = \"required\", and {} cannot be used: {error}; load the machine's watchdog driver \
-                 (softdog where there is no other), let this user write to it, or say \"automatic\"",
+                "fencing.watchdog is \"required\", but device \"{}\" cannot be used: {error}; load a \
+                 watchdog driver (softdog if there is no other), give this user write permission, or set \
+                 fencing.watchdog = \"automatic\"",
                 path.display()
             ),
-            Err(error) => tracing::warn!(device = %path.display(), %error, "there is no watchdog here"),
+            Err(error) => {
+                tracing::warn!(device = %path.display(), %error, "watchdog device is not available")
+            }
             Ok(()) => {}
         }
         let lease = lease.clone();
@@ -77,6 +86,6 @@ impl Agent<'_> {
         };
         Watchdog::start(Box::new(device), fencing.watchdog_timeout_s, required, look)
             .map(Some)
-            .context("could not start the watchdog thread: raise the limit on threads")
+            .context("could not start the watchdog thread (check the thread limit)")
     }
 }

@@ -37,7 +37,7 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
         // Whether a number is still to be had shows in the address that its agent tells.
         return Err(Refusal::conflict(
             "no-http-address",
-            format!("{} did not tell its HTTP address", member.name),
+            format!("node \"{}\" did not report its HTTP address", member.name),
         ));
     }
     let state = node.view.state();
@@ -45,8 +45,8 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
         return Err(Refusal::conflict(
             "agent-too-old",
             format!(
-                "the agent of {} is too old for the cluster {}: it understands feature level {}, and {} is in use; install \
-                 the pgctl there that the other nodes have ({})",
+                "agent of node \"{}\" is too old for cluster \"{}\": it supports feature level {}, but \
+                 level {} is in use; install the pgctl version of the other nodes ({})",
                 member.name,
                 node.cluster_name,
                 request.feature_level,
@@ -59,7 +59,7 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
         return Err(Refusal::conflict(
             "unknown-member",
             format!(
-                "the cluster {} has no member {}: run `pgctl member add {}` first",
+                "cluster \"{}\" has no member \"{}\"; run \"pgctl member add {}\" first",
                 node.cluster_name, member.name, member.name
             ),
         ));
@@ -71,7 +71,7 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
             .await?;
         return Ok(number);
     }
-    tracing::warn!(name = member.name, old = %number, "its agent has lost its state: it gets a fresh number");
+    tracing::warn!(name = member.name, old = %number, "member has lost its Raft state; assigning a new node ID");
     let command = Command::ReplaceMember {
         request: RequestId(format!("join-{}-{}", member.name, request.start_id)),
         old: number,
@@ -80,9 +80,9 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
     };
     match membership::leave_group_then(node, number, command, PROPOSE_DEADLINE).await? {
         Applied::Member { node: fresh } => Ok(fresh),
-        other => Err(Refusal::conflict(
+        _ => Err(Refusal::conflict(
             "request-reused",
-            format!("the answer was {other:?}"),
+            "request ID was already used for a different request",
         )),
     }
 }
@@ -113,14 +113,14 @@ async fn refuse_if_another_has_the_name(node: &Node, known: &Member, start_id: u
         Ok(told) if told.name != *name || told.cluster_name != node.cluster_name => Ok(()),
         Ok(_) => Err(Refusal::conflict(
             "name-in-use",
-            format!("another agent runs as {name} at {address}: two agents must not have one name"),
+            format!("another agent is running as node \"{name}\" at {address}; node names must be unique"),
         )),
         Err(error) => Err(Refusal::conflict(
             "old-agent-silent",
             format!(
-                "{name} is a member, and the Raft leader cannot ask its agent at {address} whether it is the one that \
-                 wants to join ({error}): start the agent under that address, or, if that host is gone for good, run \
-                 `pgctl member remove {name}` and `pgctl member add {name}`"
+                "node \"{name}\" is already a member, and the Raft leader could not verify the identity \
+                 of its agent at {address} ({error}); start the agent at that address or, if that host is \
+                 permanently lost, run \"pgctl member remove {name}\" and \"pgctl member add {name}\""
             ),
         )),
     }

@@ -35,16 +35,16 @@ struct Kept {
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The other side never got it.
-    #[error("{address} cannot be reached: {detail}")]
+    #[error("could not connect to {address}: {detail}")]
     Unreachable { address: String, detail: String },
     /// The other side answered with a refusal.
-    #[error("{address} refused: {detail}")]
+    #[error("{address} rejected the request: {detail}")]
     Refused { address: String, detail: String },
     /// The other side may have got it.
-    #[error("{address} did not answer within {waited:?}")]
+    #[error("{address} did not respond within {waited:.1?}")]
     Timeout { address: String, waited: Duration },
     /// The other side may have got it.
-    #[error("the connection to {address} broke: {detail}")]
+    #[error("connection to {address} was lost: {detail}")]
     Broken { address: String, detail: String },
 }
 

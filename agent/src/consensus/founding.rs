@@ -79,11 +79,11 @@ async fn adopt(room: &Room, identity: &Identity, number: NodeId, member: &Member
     match call {
         Ok(reply) if reply.accepted => Ok(()),
         Ok(reply) => Err(format!(
-            "{} at {} does not join the new cluster {}: {}",
+            "node \"{}\" at {} refused to join the new cluster {}: {}",
             member.name, member.peer, identity.cluster_id, reply.refusal
         )),
         Err(error) => Err(format!(
-            "{} has to take on its place in the new cluster: {error}",
+            "could not add node \"{}\" to the new cluster: {error}",
             member.name
         )),
     }

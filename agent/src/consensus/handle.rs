@@ -15,6 +15,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto::peer;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -79,6 +80,7 @@ impl ConsensusHandle {
 
     /// Ends Raft on this node, writes out what is pending, and frees the state directory.
     pub async fn shutdown(&self) {
+        self.node.shutting_down.store(true, Ordering::SeqCst);
         // The core may have ended by itself; its tasks are gone then as well.
         drop(self.node.raft.shutdown().await);
         self.disk.close().await;
@@ -175,7 +177,7 @@ impl ConsensusHandle {
                 Outcome::Stopped(detail) => Err(not_leader(detail)),
             },
             Ok(peer::ForwardReply { outcome: None, .. }) => Err(Refusal::Unknown {
-                detail: format!("node {leader} answered in words that are not known here"),
+                detail: format!("unrecognized response from node {leader}"),
             }),
             Err(error @ (CallError::Unreachable { .. } | CallError::Refused { .. })) => {
                 Err(not_leader(error.to_string()))
@@ -198,11 +200,11 @@ impl Consensus for ConsensusHandle {
                 match &*health.borrow_and_update() {
                     RaftHealth::Running => {}
                     RaftHealth::Silent { since } if *since < SILENT_FOR_GOOD => {}
-                    RaftHealth::Silent { since } => return format!("it has not answered for {since:?}"),
+                    RaftHealth::Silent { since } => return format!("Raft has not responded for {since:.1?}"),
                     RaftHealth::Stopped { detail } => return detail.clone(),
                 }
                 if health.changed().await.is_err() {
-                    return "nobody watches over it any more".to_owned();
+                    return "the Raft supervisor task exited".to_owned();
                 }
             }
         })
@@ -248,8 +250,8 @@ impl Consensus for ConsensusHandle {
                 .await?
             {
                 Applied::Member { node } => Ok(node),
-                other => Err(ProposeError::Unknown {
-                    detail: format!("the answer was {other:?}, not a number"),
+                _ => Err(ProposeError::Unknown {
+                    detail: "the response contains no node ID".to_owned(),
                 }),
             }
         }

@@ -40,9 +40,9 @@ const UNSEALED_FORMAT: u32 = 1;
 /// Why an identity could not be taken on.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("this node is node {} of cluster {} already", .0.node_id, .0.cluster_id)]
+    #[error("this node is already node {} of cluster {}", .0.node_id, .0.cluster_id)]
     Taken(Box<Identity>),
-    #[error("cannot write {}: {source}; check the directory's permissions and the space on its disk", path.display())]
+    #[error("could not write file \"{}\": {source}; check the directory's permissions and free disk space", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
 
@@ -63,7 +63,7 @@ impl IdentityCard {
     pub(super) fn open(directory: &Path, name: &str) -> Result<IdentityCard, OpenError> {
         let path = || directory.join(IDENTITY_FILE).display().to_string();
         let bytes = store::read_file(directory, IDENTITY_FILE).map_err(|source| OpenError::Io {
-            what: "cannot read",
+            what: "could not read",
             path: path(),
             source,
         })?;
@@ -144,11 +144,11 @@ fn read(bytes: &[u8]) -> Result<Identity, String> {
     let (text, sealed) = match sealed::open(bytes) {
         Sealed::Whole(text) => (text.as_bytes(), true),
         Sealed::Plain(bytes) => (bytes, false),
-        Sealed::Damaged => return Err("it does not match its checksum".to_owned()),
+        Sealed::Damaged => return Err("checksum mismatch".to_owned()),
     };
     let identity: Identity = serde_json::from_slice(text).map_err(|error| error.to_string())?;
     if identity.format > UNSEALED_FORMAT && !sealed {
-        return Err("its checksum is gone".to_owned());
+        return Err("checksum is missing".to_owned());
     }
     Ok(identity)
 }
@@ -162,7 +162,7 @@ pub(super) fn check_against_log(
     if identity.is_none() && !log_is_fresh {
         return Err(OpenError::Incomplete {
             path: directory.join(IDENTITY_FILE).display().to_string(),
-            why: "the file is gone, and with it the number under which this node has voted".to_owned(),
+            why: "identity file is missing, so the node ID under which this node voted is unknown".to_owned(),
         });
     }
     Ok(())

@@ -39,7 +39,7 @@ pub(super) async fn obtain_identity(room: &Room) -> Result<Arc<Identity>, Identi
                 Next::Join(addresses) => join_one_of(room, &addresses).await?,
                 Next::Found(members) => {
                     let identity = founding::new_identity(members);
-                    tracing::info!(cluster = identity.cluster_id, "founding a cluster");
+                    tracing::info!(cluster = identity.cluster_id, "bootstrapping a new cluster");
                     take(room, identity).await?;
                 }
             }
@@ -96,28 +96,31 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
         let told = match answers.get(&member.name) {
             Some(Ok(told)) => told,
             Some(Err(error)) => {
-                reasons.push(format!("{} does not answer: {error}", member.name));
+                reasons.push(format!("node \"{}\" does not respond: {error}", member.name));
                 continue;
             }
             None => {
-                reasons.push(format!("{} was not asked yet", member.name));
+                reasons.push(format!("node \"{}\" has not been contacted yet", member.name));
                 continue;
             }
         };
-        let at = format!("the agent at {}, where {} should be,", member.peer, member.name);
+        let at = format!(
+            "agent at {} (expected to be node \"{}\")",
+            member.peer, member.name
+        );
         if told.cluster_name != config.cluster_name {
             reasons.push(format!(
-                "{at} is of the cluster {}, and this one of {}: correct cluster.name or cluster.members",
+                "{at} belongs to cluster \"{}\", not \"{}\"; correct cluster.name or cluster.members",
                 told.cluster_name, config.cluster_name
             ));
         } else if told.name != member.name {
             reasons.push(format!(
-                "{at} calls itself {}: correct node.name or cluster.members",
+                "{at} is named \"{}\"; correct node.name or cluster.members",
                 told.name
             ));
         } else if member.name == *me && told.start_id != config.start_id {
             reasons.push(format!(
-                "{at} is another one than this: two agents must not have one name, correct node.name or peer.listen"
+                "{at} is not this agent; node names must be unique, so correct node.name or peer.listen"
             ));
         } else if !told.cluster_id.is_empty() {
             clusters
@@ -126,7 +129,7 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
                 .push(member.peer.clone());
         } else if told.members_hash != members_hash {
             reasons.push(format!(
-                "{} has another member list: it has {}, this node has {}",
+                "node \"{}\" has a different member list: it has {}, this node has {}",
                 member.name,
                 list(
                     told.members
@@ -138,16 +141,13 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
         } else {
             match wire::from_json::<Member>(&told.member, "member") {
                 Ok(addresses) => unbound.push((addresses, member.name == *me)),
-                Err(error) => reasons.push(format!("{at} does not make itself clear: {error}")),
+                Err(error) => reasons.push(format!("{at} sent an invalid response: {error}")),
             }
         }
     }
     if clusters.len() > 1 {
         for (cluster, addresses) in clusters {
-            reasons.push(format!(
-                "{} belong to the cluster {cluster}",
-                addresses.join(", ")
-            ));
+            reasons.push(format!("cluster {cluster} includes {}", addresses.join(", ")));
         }
         reasons.push("the members belong to different clusters: correct cluster.members".to_owned());
         return Next::Wait(reasons);
@@ -157,7 +157,8 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
     }
     if !members.iter().any(|member| member.name == *me) {
         reasons.push(format!(
-            "no member belongs to a cluster yet, and {me} is not in its own member list: it can only join"
+            "no member belongs to a cluster yet, and node \"{me}\" can only join one because it is not in \
+             its own member list"
         ));
     }
     if !reasons.is_empty() {
@@ -166,7 +167,7 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
     match unbound.first() {
         Some((_, true)) => Next::Found(unbound.into_iter().map(|(member, _)| member).collect()),
         Some((first, false)) => Next::Wait(vec![format!(
-            "{} founds the cluster, as the first by name",
+            "node \"{}\" will bootstrap the cluster because its name sorts first",
             first.name
         )]),
         None => Next::Wait(vec!["the member list is empty: set cluster.members".to_owned()]),
@@ -218,7 +219,7 @@ async fn join_one_of(room: &Room, addresses: &[String]) -> Result<(), IdentityEr
                 reasons.insert(why);
             }
             Ok(None) => {
-                reasons.insert(format!("{address} gave no answer that this agent understands"));
+                reasons.insert(format!("unrecognized response from {address}"));
             }
             Err(error) => {
                 reasons.insert(error.to_string());
@@ -319,8 +320,8 @@ mod tests {
             next_of("n1", |_| ()),
             Next::Found(vec![member("n1"), member("n2"), member("n3")])
         );
-        waits_because(next_of("n2", |_| ()), "n1 founds the cluster");
-        waits_because(next_of("n3", |_| ()), "n1 founds the cluster");
+        waits_because(next_of("n2", |_| ()), "\"n1\" will bootstrap");
+        waits_because(next_of("n3", |_| ()), "\"n1\" will bootstrap");
     }
 
     #[test]
@@ -329,33 +330,36 @@ mod tests {
             let next = next_of("n1", |answers| {
                 drop(answers.insert(silent.into(), Err("connection refused".into())))
             });
-            waits_because(next, &format!("{silent} does not answer: connection refused"));
+            waits_because(
+                next,
+                &format!("\"{silent}\" does not respond: connection refused"),
+            );
         }
         waits_because(
             next_of("n1", |answers| drop(answers.remove("n3"))),
-            "n3 was not asked yet",
+            "\"n3\" has not been contacted",
         );
         waits_because(
             next_of("n1", |answers| {
                 reply(answers, "n2").members_hash = "another".into()
             }),
-            "n2 has another member list",
+            "\"n2\" has a different member list",
         );
         waits_because(
             next_of("n1", |answers| reply(answers, "n2").cluster_name = "d".into()),
-            "is of the cluster d",
+            "belongs to cluster \"d\"",
         );
         waits_because(
             next_of("n1", |answers| reply(answers, "n2").name = "n7".into()),
-            "calls itself n7",
+            "is named \"n7\"",
         );
         waits_because(
             next_of("n1", |answers| reply(answers, "n1").start_id = 99),
-            "two agents must not have one name",
+            "is not this agent",
         );
         waits_because(
             next_of("n1", |answers| reply(answers, "n3").member = b"?".to_vec()),
-            "does not make itself clear",
+            "invalid response",
         );
     }
 
@@ -374,12 +378,12 @@ mod tests {
             reply(answers, "n2").cluster_id = "one".into();
             reply(answers, "n3").cluster_id = "two".into();
         });
-        waits_because(next, "n3:7432 belong to the cluster two");
+        waits_because(next, "cluster two includes n3:7432");
     }
 
     #[test]
     fn a_node_outside_the_list_only_joins() {
-        waits_because(next_of("n9", |_| ()), "it can only join");
+        waits_because(next_of("n9", |_| ()), "can only join");
         let joined = next_of("n9", |answers| reply(answers, "n1").cluster_id = "id".into());
         assert_eq!(joined, Next::Join(vec!["n1:7432".into()]));
     }

@@ -54,7 +54,7 @@ pub(super) async fn keep_in_step(node: Arc<Node>) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(refused) => {
-                    tracing::debug!(?refused, "a change of the Raft group has to wait");
+                    tracing::debug!(?refused, "Raft membership change postponed");
                     break;
                 }
             }
@@ -77,14 +77,14 @@ async fn one_step(node: &Node) -> Result<bool, Refusal> {
                 .map(|()| true)?,
             Step::Remove { node: gone } => remove_from_group(node, gone).await.map(|()| true)?,
             Step::Promote { node: ready } => {
-                tracing::info!(node = %ready, name = state.name_of(ready), "taking a node into the vote");
+                tracing::info!(node = %ready, name = state.name_of(ready), "making node a Raft voter");
                 change(node, &metrics, ChangeMembers::AddVoterIds([ready.0].into()))
                     .await
                     .map(|()| true)?
             }
             Step::Admit { node: new } => match state.members.get(&new) {
                 Some(member) if agent_is_there(node, new, member).await => {
-                    tracing::info!(node = %new, name = member.name, "taking a node into the Raft group");
+                    tracing::info!(node = %new, name = member.name, "adding node to the Raft group");
                     let listed = RaftNode {
                         name: member.name.clone(),
                         peer: member.peer.clone(),
@@ -194,21 +194,21 @@ async fn remove_from_group(node: &Node, gone: NodeId) -> Result<(), Refusal> {
     if voters.len() == 1 {
         return Err(Refusal::conflict(
             "last-member",
-            "it is the last voter of the cluster: stop its agent instead",
+            "cannot remove the last voter of the cluster; stop its agent instead",
         ));
     }
     if gone == node.id() {
         let Some(next) = best_successor(&metrics, gone) else {
             return Err(Refusal::NotLeader {
                 leader: None,
-                detail: "no other voter can lead now".to_owned(),
+                detail: "no other voter can become the Raft leader now".to_owned(),
             });
         };
-        tracing::info!(to = %next, "handing the Raft leadership over before leaving the group");
+        tracing::info!(to = %next, "transferring Raft leadership before leaving the group");
         drop(node.raft.trigger().transfer_leader(next.0).await);
         return Err(Refusal::NotLeader {
             leader: Some(next),
-            detail: "the leadership is being handed over".to_owned(),
+            detail: "Raft leadership transfer is in progress".to_owned(),
         });
     }
     change(node, &metrics, ChangeMembers::RemoveVoters([gone.0].into())).await
@@ -241,7 +241,9 @@ async fn change(
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(refusal(error)),
         Err(_) => Err(Refusal::Unknown {
-            detail: format!("no majority acknowledged the change of the group within {CHANGE_DEADLINE:?}"),
+            detail: format!(
+                "membership change was not acknowledged by a majority within {CHANGE_DEADLINE:?}"
+            ),
         }),
     }
 }
@@ -265,9 +267,9 @@ pub(super) async fn add_here(
         .await?
     {
         Applied::Member { node } => Ok(node),
-        other => Err(Refusal::conflict(
+        _ => Err(Refusal::conflict(
             "request-reused",
-            format!("that request was another one before ({other:?})"),
+            "request ID was already used for a different request",
         )),
     }
 }
@@ -299,13 +301,13 @@ pub(super) async fn leave_group_then(
         .await
         .map_err(|_| Refusal::NotLeader {
             leader: Some(node.id()),
-            detail: "another change of the membership is under way".to_owned(),
+            detail: "another membership change is in progress".to_owned(),
         })?;
     if !node.leads() {
         let leader = node.raft_leader().filter(|leader| *leader != node.id());
         return Err(Refusal::NotLeader {
             leader,
-            detail: "this node does not lead".to_owned(),
+            detail: "this node is not the Raft leader".to_owned(),
         });
     }
     let mut rehearsal = (*node.view.state()).clone();

@@ -11,6 +11,7 @@ use agent_core::ids::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{Instant, RaftMetrics, ServerState};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -37,6 +38,8 @@ pub(super) struct Node {
     pub membership: Mutex<()>,
     /// What its leader has sent and this agent does not understand.
     pub too_old: OnceLock<TooOld>,
+    /// The agent has asked Raft to stop, so its exit is not an error.
+    pub shutting_down: AtomicBool,
 }
 
 /// Why a proposal to this node came to nothing, or may have.
@@ -65,14 +68,14 @@ impl From<ForwardToLeader<RaftTypes>> for Refusal {
     fn from(forward: ForwardToLeader<RaftTypes>) -> Refusal {
         let detail = match (&forward.reason, forward.leader_id) {
             (openraft::errors::ForwardReason::NotLeader, Some(leader)) => {
-                format!("node {leader} is the Raft leader")
+                format!("the request was redirected to node {leader}, which has not accepted it")
             }
             (openraft::errors::ForwardReason::NotLeader, None) => "no Raft leader is known".to_owned(),
             (openraft::errors::ForwardReason::LeadershipTransfer, _) => {
-                "the leadership is being handed over".to_owned()
+                "Raft leadership transfer is in progress".to_owned()
             }
             (openraft::errors::ForwardReason::LeaseExpired, _) => {
-                "the Raft leader has not heard of a majority lately".to_owned()
+                "the Raft leader has lost contact with the majority".to_owned()
             }
         };
         Refusal::NotLeader {
@@ -137,12 +140,14 @@ impl Node {
         let write = self.raft.client_write(Proposal(command));
         match tokio::time::timeout(deadline, write).await {
             Err(_) => Err(Refusal::Unknown {
-                detail: format!("no majority of the agents acknowledged it within {deadline:?}"),
+                detail: format!(
+                    "request was not acknowledged by a majority of the agents within {deadline:.1?}"
+                ),
             }),
             Ok(Ok(response)) => match response.data.0 {
                 Some(outcome) => outcome.map_err(Refusal::Rejected),
                 None => Err(Refusal::Unknown {
-                    detail: "the state machine gave no answer".to_owned(),
+                    detail: "the state machine returned no result".to_owned(),
                 }),
             },
             Ok(Err(error)) => Err(refusal(error)),

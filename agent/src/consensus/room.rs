@@ -17,6 +17,7 @@ use super::too_old;
 use super::types::{Raft, RaftNode};
 use super::wire::WireError;
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
@@ -46,14 +47,16 @@ pub(super) struct Room {
 pub enum StartError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("the Raft timing is unsound: {0}; choose another timing profile")]
+    #[error("invalid Raft timing: {0}; choose another timing profile")]
     Timing(#[from] openraft::ConfigError),
-    #[error("Raft did not start: {0}; restart the agent, and if that does not help: {RECOVERY}", RECOVERY = super::store::RECOVERY)]
+    #[error("could not start Raft: {0}; restart the agent, and if the error persists, {RECOVERY}", RECOVERY = super::store::RECOVERY)]
     Raft(String),
 }
 
 /// How often a node says what it waits for while that does not change.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
+/// Nodes normally start some seconds apart. A longer wait is logged as a warning.
+const WARN_AFTER: Duration = Duration::from_secs(60);
 
 impl ConsensusRoom {
     /// Opens the state directory. Starts the thread that writes to it, and nothing else.
@@ -81,7 +84,7 @@ impl ConsensusRoom {
             other => other,
         })?;
         too_old::note_version(&state_dir).map_err(|source| OpenError::Io {
-            what: "cannot note this agent's version in",
+            what: "could not record the agent version in",
             path: state_dir.display().to_string(),
             source,
         })?;
@@ -107,7 +110,7 @@ impl ConsensusRoom {
             }
         })?;
         worker.spawn().map_err(|source| OpenError::Io {
-            what: "cannot start the thread that writes to",
+            what: "could not start the writer thread for",
             path: config.state_dir.display().to_string(),
             source,
         })?;
@@ -188,6 +191,7 @@ impl ConsensusRoom {
             lease: timing.election_max,
             membership: Mutex::new(()),
             too_old: OnceLock::new(),
+            shutting_down: AtomicBool::new(false),
         });
         let node = Arc::clone(self.room.node.get_or_init(|| node));
         if to_be_founded {
@@ -248,13 +252,18 @@ impl Room {
 
 /// Logs what is waited for: when it changes, and again from time to time.
 async fn say_what_is_waited_for(mut waiting_for: watch::Receiver<Vec<String>>) {
+    let started = tokio::time::Instant::now();
     loop {
         // Passed either way: a change, or time to say it again.
         if let Ok(Err(_)) = tokio::time::timeout(SAY_AGAIN, waiting_for.changed()).await {
             return;
         }
         for reason in waiting_for.borrow_and_update().iter() {
-            tracing::info!("waiting: {reason}");
+            if started.elapsed() < WARN_AFTER {
+                tracing::info!("waiting: {reason}");
+            } else {
+                tracing::warn!("waiting: {reason}");
+            }
         }
     }
 }

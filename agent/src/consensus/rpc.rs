@@ -55,7 +55,7 @@ impl RaftRpc {
             tracing::debug!(
                 from = request.from,
                 cluster = request.cluster_name,
-                "an agent of another cluster looks for its members here"
+                "received a discovery request from an agent of another cluster"
             );
         }
         let identity = room.card.get();
@@ -88,7 +88,7 @@ impl RaftRpc {
     /// The message cannot be read.
     pub async fn handle_adopt(&self, request: peer::AdoptRequest) -> Result<peer::AdoptReply, Status> {
         let founding_members: BTreeMap<NodeId, Member> =
-            wire::from_json(&request.founding_members, "list of founding members")?;
+            wire::from_json(&request.founding_members, "list of bootstrap members")?;
         let refusal = match self.adopt(request, founding_members).await {
             Ok(()) => String::new(),
             Err(why) => why,
@@ -107,18 +107,21 @@ impl RaftRpc {
         let (room, config) = (&self.room, &self.room.config);
         if request.cluster_name != config.cluster_name {
             return Err(format!(
-                "it is of the cluster {}, not {}",
+                "node belongs to cluster \"{}\", not \"{}\"",
                 config.cluster_name, request.cluster_name
             ));
         }
         if request.name != config.member.name {
-            return Err(format!("it is {}, not {}", config.member.name, request.name));
+            return Err(format!(
+                "node is named \"{}\", not \"{}\"",
+                config.member.name, request.name
+            ));
         }
         if request.members_hash != room.members_hash {
-            return Err("it has another member list".to_owned());
+            return Err("node has a different member list".to_owned());
         }
         if request.cluster_id.is_empty() || request.node_id == 0 {
-            return Err("the founder sent no place".to_owned());
+            return Err("bootstrap request has no cluster ID or node ID".to_owned());
         }
         let identity = Identity {
             format: FORMAT,
@@ -130,8 +133,8 @@ impl RaftRpc {
         };
         room.card.take(identity).await.map_err(|error| match error {
             IdentityError::Taken(_) => format!(
-                "{error}; if that cluster was never completed because its founder lost its state, stop all agents, \
-                 move their state directories aside and start them again"
+                "{error}; if the bootstrap of that cluster never completed because its first node lost \
+                 its state, stop all agents, move their state directories aside and restart them"
             ),
             IdentityError::Io { .. } => error.to_string(),
         })
@@ -145,7 +148,7 @@ impl RaftRpc {
         let room = &self.room;
         if request.cluster_name != room.config.cluster_name {
             let why = format!(
-                "this is the cluster {}, not {}",
+                "this agent belongs to cluster \"{}\", not \"{}\"",
                 room.config.cluster_name, request.cluster_name
             );
             return peer::JoinReply {
@@ -154,7 +157,7 @@ impl RaftRpc {
         }
         let Some(node) = room.node() else {
             return later(format!(
-                "{} is not part of a running cluster yet",
+                "node \"{}\" is not part of a running cluster yet",
                 room.config.member.name
             ));
         };
@@ -165,7 +168,10 @@ impl RaftRpc {
             .raft_leader()
             .filter(|leader| *leader != node.id() && !request.passed_on);
         let Some(address) = leader.and_then(|leader| address_of(&node, leader)) else {
-            return later(format!("{} knows no Raft leader now", room.config.member.name));
+            return later(format!(
+                "no Raft leader is known to node \"{}\"",
+                room.config.member.name
+            ));
         };
         let request = peer::JoinRequest {
             passed_on: true,
@@ -252,7 +258,7 @@ impl RaftRpc {
             .raft
             .install_full_snapshot(vote, snapshot)
             .await
-            .map_err(|fatal| Status::unavailable(format!("Raft has stopped here: {fatal}")))?;
+            .map_err(|fatal| Status::unavailable(format!("Raft has stopped on this node: {fatal}")))?;
         Ok(peer::SnapshotReply {
             vote: Some(wire::vote_out(&reply.vote)),
         })
@@ -277,7 +283,7 @@ impl RaftRpc {
             .raft
             .handle_transfer_leader(rpc)
             .await
-            .map_err(|fatal| Status::unavailable(format!("Raft has stopped here: {fatal}")))?;
+            .map_err(|fatal| Status::unavailable(format!("Raft has stopped on this node: {fatal}")))?;
         use peer::transfer_reply::Outcome;
         let outcome = match reply {
             Ok(()) => Outcome::Accepted(peer::Done {}),
@@ -332,31 +338,31 @@ impl RaftRpc {
         let name = &self.room.config.member.name;
         let Some(identity) = self.room.card.get() else {
             return Err(Status::failed_precondition(format!(
-                "{name} belongs to no cluster yet"
+                "node \"{name}\" does not belong to a cluster yet"
             )));
         };
         if route.cluster_id != identity.cluster_id {
             return Err(Status::failed_precondition(format!(
-                "{name} belongs to the cluster {}, and the message is of {}",
+                "node \"{name}\" belongs to cluster {}, but the message is for cluster {}",
                 identity.cluster_id, route.cluster_id
             )));
         }
         if route.to != identity.node_id.0 {
             return Err(Status::failed_precondition(format!(
-                "{name} is node {} here, and the message is for node {}",
+                "node \"{name}\" has ID {}, but the message is for node {}",
                 identity.node_id, route.to
             )));
         }
         if route.from == identity.node_id.0 {
             return Err(Status::failed_precondition(format!(
-                "another agent uses the number {} of {name}: two agents must not share one state directory or a copy \
-                 of it",
+                "another agent uses ID {} of node \"{name}\"; agents must not share a state directory or \
+                 a copy of it",
                 identity.node_id
             )));
         }
         self.room
             .node()
-            .ok_or_else(|| Status::unavailable(format!("{name} has not started Raft yet")))
+            .ok_or_else(|| Status::unavailable(format!("node \"{name}\" has not started Raft yet")))
     }
 }
 
@@ -375,7 +381,7 @@ fn left_behind(node: &Node, route: Option<&peer::Route>, vote: &Vote, error: Wir
 }
 
 fn stopped(error: RaftError<RaftTypes>) -> Status {
-    Status::unavailable(format!("Raft has stopped here: {error}"))
+    Status::unavailable(format!("Raft has stopped on this node: {error}"))
 }
 
 fn vote_request_in(request: peer::VoteRequest) -> Result<VoteRequest<RaftTypes>, WireError> {

@@ -6,10 +6,12 @@
 
 use super::membership::best_successor;
 use super::node::Node;
+use agent_core::units::Span;
 use futures::FutureExt;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -41,27 +43,34 @@ pub(super) async fn supervise(node: Arc<Node>, health: watch::Sender<RaftHealth>
     loop {
         tokio::time::sleep(ROUND).await;
         if let Some(detail) = node.stopped() {
-            stopped(&health, detail);
+            stopped(&node, &health, detail);
             return;
         }
         if metrics_are_closed(&node) {
-            stopped(&health, "its core has ended without a word".to_owned());
+            stopped(&node, &health, "the Raft task exited unexpectedly".to_owned());
             return;
         }
         match tokio::time::timeout(SILENT, node.raft.with_raft_state(|_| ())).await {
             Ok(Ok(())) => {
                 answered = Instant::now();
                 if health.send_replace(RaftHealth::Running) != RaftHealth::Running {
-                    tracing::info!("Raft answers again");
+                    tracing::info!("Raft is responding again");
                 }
             }
             Ok(Err(fatal)) => {
-                stopped(&health, node.stopped().unwrap_or_else(|| fatal.to_string()));
+                stopped(
+                    &node,
+                    &health,
+                    node.stopped().unwrap_or_else(|| fatal.to_string()),
+                );
                 return;
             }
             Err(_) => {
                 let since = answered.elapsed();
-                tracing::warn!(?since, disk_busy_for = ?node.disk.pending(), "Raft does not answer");
+                tracing::warn!(
+                    since = %Span(since), disk_busy_for = %Span(node.disk.pending()),
+                    "Raft is not responding"
+                );
                 health.send_replace(RaftHealth::Silent { since });
             }
         }
@@ -80,8 +89,10 @@ fn metrics_are_closed(node: &Node) -> bool {
     matches!(metrics.changed().now_or_never(), Some(Err(_)))
 }
 
-fn stopped(health: &watch::Sender<RaftHealth>, detail: String) {
-    tracing::error!(detail, "Raft has stopped on this node; restart the agent");
+fn stopped(node: &Node, health: &watch::Sender<RaftHealth>, detail: String) {
+    if !node.shutting_down.load(Ordering::SeqCst) {
+        tracing::error!(detail, "Raft has stopped on this node; restart the agent");
+    }
     health.send_replace(RaftHealth::Stopped { detail });
 }
 
@@ -94,7 +105,7 @@ async fn give_leadership_away(node: &Node, slow: Duration) -> bool {
     let Some(successor) = best_successor(&metrics, node.id()) else {
         return false;
     };
-    tracing::warn!(?slow, to = %successor, "the disk is slow: handing the Raft leadership over");
+    tracing::warn!(slow = %Span(slow), to = %successor, "transferring Raft leadership because the disk is slow");
     // The core may be waiting for that very disk: then there is nothing that it could hand over now.
     matches!(
         tokio::time::timeout(SILENT, node.raft.trigger().transfer_leader(successor.0)).await,

@@ -11,8 +11,8 @@ use std::path::Path;
 /// Something that only newer agents understand.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{found}, which this agent (pgctl {OWN}, feature level {FEATURE_LEVEL}) does not understand: install {}, then start \
-     the agent again",
+    "{found}, which this agent (pgctl {OWN}, feature level {FEATURE_LEVEL}) does not support; install {}, \
+     then restart the agent",
     needed(version.as_deref())
 )]
 pub struct TooOld {
@@ -26,9 +26,9 @@ const OWN: &str = env!("CARGO_PKG_VERSION");
 
 fn needed(version: Option<&str>) -> String {
     match version {
-        Some(OWN) => format!("a newer build of pgctl {OWN}, as the other nodes have it"),
+        Some(OWN) => format!("the newer build of pgctl {OWN} that the other nodes run"),
         Some(version) => format!("pgctl {version} or newer"),
-        None => "the pgctl that the other nodes have (`pgctl version` shows it)".to_owned(),
+        None => "the version that the other nodes run (see \"pgctl version\")".to_owned(),
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
             said.contains("feature level 9") && said.contains("install pgctl 7.1.0 or newer"),
             "{said}"
         );
-        assert!(found().understood_by("").to_string().contains("`pgctl version`"));
+        assert!(found().understood_by("").to_string().contains("pgctl version"));
         assert!(found().understood_by(OWN).to_string().contains("newer build"));
     }
 

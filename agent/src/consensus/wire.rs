@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum WireError {
     #[error("the message has no {0}")]
     Missing(&'static str),
-    #[error("the {what} in the message cannot be read: {why}")]
+    #[error("could not decode the {what} in the message: {why}")]
     Unreadable { what: &'static str, why: String },
-    #[error("there is {0}")]
+    #[error("the message contains {0}")]
     TooOld(#[from] TooOld),
 }
 
@@ -54,7 +54,7 @@ pub(super) fn command_in(json: &[u8]) -> Result<Command, WireError> {
         // It is whole: whoever wrote it knows more.
         Err(error) if error.is_data() => {
             let Name { name } = from_json(json, "command")?;
-            Err(TooOld::new(format!("a command {name:?} in a form of its own")).into())
+            Err(TooOld::new(format!("command {name:?} in an unknown format")).into())
         }
         Err(error) => Err(WireError::Unreadable {
             what: "command",
@@ -136,7 +136,7 @@ fn in_range(number: u64, what: &'static str) -> Result<(), WireError> {
     }
     Err(WireError::Unreadable {
         what,
-        why: format!("{number} is beyond {COUNTED_AT_MOST}, which no cluster reaches"),
+        why: format!("{number} exceeds the maximum of {COUNTED_AT_MOST}"),
     })
 }
 
@@ -204,7 +204,7 @@ pub(super) fn entry_in(message: peer::Entry) -> Result<Entry, WireError> {
         Some(peer::entry::Payload::Membership(membership)) => Payload::Membership(membership_in(membership)?),
     };
     Ok(Entry {
-        log_id: log_id_in(required(message.id, "entry's place")?)?,
+        log_id: log_id_in(required(message.id, "log entry ID")?)?,
         payload,
     })
 }
@@ -296,7 +296,7 @@ mod tests {
             id: None,
             payload: None,
         };
-        assert_eq!(entry_in(entry), Err(WireError::Missing("entry's place")));
+        assert_eq!(entry_in(entry), Err(WireError::Missing("log entry ID")));
         for garbage in ["{\"do\":\"no", "{}", "7"] {
             let entry = peer::Entry {
                 id: Some(log_id_out(&id(1, 1, 1))),

@@ -173,11 +173,18 @@ impl Shared {
             match ended {
                 Ok(ended) => {
                     let took = order.at.map(|at| at.elapsed()).unwrap_or_default();
+                    let took = format!("{took:.1?}");
                     if finishes {
-                        tracing::info!(%epoch, ?took, "the server was shut down");
+                        tracing::info!(%epoch, %took, "the server was shut down");
                     } else {
                         let (processes, powerless) = (ended.processes, waited + ended.powerless);
-                        tracing::warn!(%epoch, processes, ?powerless, ?took, "the server was fenced");
+                        let powerless = format!("{powerless:.1?}");
+                        // Fencing a stopped server is routine.
+                        if processes == 0 {
+                            tracing::info!(%epoch, processes, %powerless, %took, "the server was fenced");
+                        } else {
+                            tracing::warn!(%epoch, processes, %powerless, %took, "the server was fenced");
+                        }
                     }
                     let mut newest = self.lock();
                     newest.at = newest.at.filter(|_| newest.number > order.number);
@@ -192,7 +199,7 @@ impl Shared {
                 }
                 Err(why) => {
                     if said.is_none_or(|at| at.elapsed() >= SAY_AGAIN) {
-                        tracing::error!(%epoch, why, "the server cannot be shown to have ended: no receipt is given");
+                        tracing::error!(%epoch, why, "could not verify that the server has stopped; no fence receipt is issued");
                         said = Some(Instant::now());
                     }
                     std::thread::sleep(pause);

@@ -23,6 +23,6 @@ fn nanoseconds(clock: ClockId) -> u64 {
                 .saturating_mul(1_000_000_000)
                 .saturating_add(u64::try_from(time.tv_nsec()).unwrap_or(0))
         }
-        Err(error) => panic!("clock {clock} cannot be read ({error}): no lease can be held on this kernel"),
+        Err(error) => panic!("could not read clock {clock}: {error}; leases cannot be used on this kernel"),
     }
 }

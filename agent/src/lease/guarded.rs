@@ -77,13 +77,20 @@ impl Guarded {
         let lost = loop {
             match guard::receive(&line) {
                 Ok(Some(frame)) => ended = self.book.hear(frame, now).max(ended),
-                Ok(None) => break self.book.silent(patience, now).then_some("it does not answer"),
-                Err(_) => break Some("it has ended"),
+                Ok(None) => {
+                    break self
+                        .book
+                        .silent(patience, now)
+                        .then_some("guard process is not responding");
+                }
+                Err(_) => break Some("guard process exited"),
             }
         };
         let lost = lost.or_else(|| {
             let frame = self.book.tell(held, now)?;
-            guard::send(&line, frame).err().map(|_| "it takes nothing")
+            guard::send(&line, frame)
+                .err()
+                .map(|_| "could not send to the guard process")
         });
         if let Some(why) = lost {
             self.guard.lost(&line, why);

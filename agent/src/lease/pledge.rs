@@ -25,7 +25,8 @@ pub struct Pledge {
 pub enum PledgeError {
     /// The operating system refused.
     #[error(
-        "could not {doing} the pledge file {path}: {source}; free space, or mend the disk and its permissions"
+        "could not {doing} pledge file \"{path}\": {source}; check the disk, its free space and the \
+         permissions"
     )]
     File {
         doing: &'static str,
@@ -34,8 +35,8 @@ pub enum PledgeError {
     },
     /// The content is not what was written.
     #[error(
-        "the pledge file {path} is damaged: this node may have promised things that it no longer knows of; \
-         stop its agent, move its state_dir away, and start it again, so that it joins with a fresh identity"
+        "pledge file \"{path}\" is damaged, so the pledges of this node are unknown; stop the agent, move \
+         node.state_dir aside, and restart the agent to rejoin with a new identity"
     )]
     Damaged { path: PathBuf },
 }

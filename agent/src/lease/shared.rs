@@ -70,13 +70,11 @@ impl LeaseStatus {
 /// Why the kernel does not let clients through yet.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelRefusal {
-    #[error("the lease ended before the kernel let clients through")]
+    #[error("lease expired before the packet filter accepted clients")]
     LeaseOver,
-    #[error(
-        "the kernel did not set up its part of the lease within {KERNEL_ANSWERS:?}; see `nft list tables`"
-    )]
+    #[error("could not set up the kernel lease within {KERNEL_ANSWERS:?}; check \"nft list tables\"")]
     Silent,
-    #[error("the kernel does not take its part of the lease: {0}")]
+    #[error("could not set up the kernel lease: {0}")]
     Failed(KernelLeaseError),
 }
 

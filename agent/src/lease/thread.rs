@@ -30,7 +30,7 @@ pub enum StartError {
     #[error(transparent)]
     Pledge(#[from] PledgeError),
     /// The operating system gave no thread.
-    #[error("could not start the lease thread: {0}; raise the limit on threads")]
+    #[error("could not start the lease thread: {0}; raise the thread limit")]
     Thread(std::io::Error),
 }
 

@@ -9,8 +9,9 @@ impl trust::Dial for Names {
     async fn dial(&self, name: &str) -> io::Result<TcpStream> {
         let addresses = self.for_a_connection(name).await;
         if addresses.is_empty() {
-            let why =
-                format!("the name {name} cannot be looked up: mend its record, or the member's address");
+            let why = format!(
+                "could not resolve host name \"{name}\"; check its DNS record and the member's address"
+            );
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
         }
         let tried = addresses

@@ -54,7 +54,7 @@ pub fn let_in(listener: TcpListener, trust: Trust) -> impl Stream<Item = io::Res
             let (stream, from) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "a connection could not be taken");
+                    tracing::warn!(%error, "could not accept connection");
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
@@ -65,7 +65,7 @@ pub fn let_in(listener: TcpListener, trust: Trust) -> impl Stream<Item = io::Res
                 match ask(stream, from, &trust).await {
                     // The server has stopped if nobody takes it.
                     Ok(guest) => drop(guests.send(Ok(guest)).await),
-                    Err(error) => tracing::debug!(%from, %error, "a connection was not let in"),
+                    Err(error) => tracing::debug!(%from, %error, "connection rejected"),
                 }
             });
             asked.push_back(asking.abort_handle());

@@ -26,7 +26,7 @@ pub fn trust(security: &Security) -> anyhow::Result<Trust> {
     let credentials = credentials.map(Arc::new);
     let mode = |file: &Path| std::fs::metadata(file).map_or(0, |metadata| metadata.permissions().mode());
     if let Some(file) = file.filter(|file| mode(file) & 0o007 != 0) {
-        tracing::warn!(file = %file.display(), "everybody on this host can read the cluster's secret: chmod 600 it");
+        tracing::warn!(file = %file.display(), "cluster secret file has world access; run chmod 600 on it");
     }
     Ok(Trust {
         credentials,
@@ -48,14 +48,15 @@ pub async fn keep_in_step(refresh: Refresh, mut stop: watch::Receiver<bool>) {
             Ok(false) => {}
             Ok(true) => {
                 wrong.clear();
-                tracing::info!("what this node proves itself with was read again");
+                tracing::info!("reloaded the node's credentials");
             }
             Err(error) => {
                 let error = error.to_string();
                 if error != wrong {
                     tracing::error!(
                         error,
-                        "what was read before goes on: mend the file before the next start"
+                        "could not reload the node's credentials; the previous ones remain in use; \
+                         correct the file before restarting the agent"
                     );
                     wrong = error;
                 }

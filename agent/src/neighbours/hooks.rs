@@ -148,7 +148,7 @@ async fn run_all(
             // The next program must not wait for a Raft leader.
             tokio::spawn(async move {
                 if let Err(error) = consensus.propose(command, NOTED_WITHIN).await {
-                    tracing::warn!(%error, "the outcome of a hook stands in this log only");
+                    tracing::warn!(%error, "could not record the hook result as a cluster event");
                 }
             });
         }
@@ -172,7 +172,7 @@ async fn attempts(
     let mut outcome = String::new();
     for attempt in 1..=hook.tries {
         if overtaken() {
-            return "a newer epoch has overtaken it".to_owned();
+            return "superseded by a newer epoch".to_owned();
         }
         let began = Instant::now();
         let ended = run(hook, event, consensus).await;
@@ -222,7 +222,7 @@ async fn run(hook: &Hook, event: &Told, consensus: &dyn Consensus) -> Result<(),
     };
     let output = tokio::time::timeout(hook.timeout, work)
         .await
-        .map_err(|_| format!("it did not end within {:?}, and was ended", hook.timeout))??;
+        .map_err(|_| format!("timed out after {:?} and was killed", hook.timeout))??;
     if output.status.success() {
         return Ok(());
     }

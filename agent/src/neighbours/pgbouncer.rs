@@ -11,6 +11,7 @@ use futures::future::join_all;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+use tokio_postgres::config::Host;
 use tokio_postgres::{Config, NoTls};
 
 /// How long transactions may take to end. Then the primary stays who it is.
@@ -116,7 +117,7 @@ impl Poolers {
                 let paused = self.paused.lock().unwrap_or_else(PoisonError::into_inner).take();
                 if let Some(since) = paused {
                     tell(format!(
-                        "clients of PgBouncer have waited for {} ms",
+                        "PgBouncer clients were paused for {} ms",
                         since.elapsed().as_millis()
                     ));
                 }
@@ -142,11 +143,15 @@ fn serves(state: &ClusterState) -> Option<Epoch> {
 }
 
 async fn ask(console: &Config, order: &str, within: Duration) -> Result<(), String> {
-    let place = format!(
-        "PgBouncer at {:?} port {:?}",
-        console.get_hosts(),
-        console.get_ports()
-    );
+    let hosts = console.get_hosts().iter().map(|host| match host {
+        Host::Tcp(name) => name.clone(),
+        Host::Unix(directory) => directory.display().to_string(),
+    });
+    let mut place = format!("PgBouncer at {}", hosts.collect::<Vec<_>>().join(","));
+    let ports: Vec<String> = console.get_ports().iter().map(ToString::to_string).collect();
+    if !ports.is_empty() {
+        place = format!("{place} port {}", ports.join(","));
+    }
     let work = async {
         let (client, connection) = console.connect(NoTls).await?;
         let speaking = tokio::spawn(connection);
@@ -160,10 +165,15 @@ async fn ask(console: &Config, order: &str, within: Duration) -> Result<(), Stri
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => {
             let said = error.as_db_error().map(|error| error.message().to_owned());
-            Err(format!("{place}: {}", said.unwrap_or_else(|| error.to_string())))
+            let cause = said.unwrap_or_else(|| error.to_string());
+            let hint = match cause.as_str() {
+                "not allowed" | "admin access needed" => "; add the user to admin_users in pgbouncer.ini",
+                _ => "",
+            };
+            Err(format!("could not run {order} on {place}: {cause}{hint}"))
         }
         Err(_) => Err(format!(
-            "{place} did not answer {order} within {} s",
+            "{place} did not respond to {order} within {} s",
             within.as_secs()
         )),
     }

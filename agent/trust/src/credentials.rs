@@ -128,11 +128,13 @@ impl Credentials {
     /// It is nobody like that, or the connection broke.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(server::TlsStream<TcpStream>, Caller)> {
         let config = self.loaded().server;
-        let config = config.ok_or_else(|| io::Error::other("with an access nobody can be let in"))?;
+        let config =
+            config.ok_or_else(|| io::Error::other("cannot accept connections with a user credential"))?;
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let certificates = stream.get_ref().1.peer_certificates();
         let caller = certificates.and_then(|chain| Caller::of(chain.first()?));
-        let caller = caller.ok_or_else(|| io::Error::other("its certificate names nobody"))?;
+        let caller =
+            caller.ok_or_else(|| io::Error::other("client certificate contains no pgctl identity"))?;
         Ok((stream, caller))
     }
 
@@ -181,7 +183,7 @@ impl Loaded {
         if let Some(grant) = Grant::read(&text) {
             let grant = grant.map_err(malformed)?;
             if *who == Who::Agent {
-                return Err(malformed("it is the access of a person".to_owned()));
+                return Err(malformed("an agent cannot use a user credential".to_owned()));
             }
             let client = client_config(&roots(&grant.authorities)?, vec![grant.certificate], grant.key)?;
             return Ok(Loaded {
@@ -229,7 +231,7 @@ impl Loaded {
             return Err(TrustError::File {
                 file: files.certificate.display().to_string(),
                 why: format!(
-                    "an agent's certificate has the name {} among its subjectAltNames",
+                    "an agent's certificate must include {} in its subjectAltNames",
                     Caller::AGENT
                 ),
             });
@@ -261,7 +263,7 @@ pub fn first_secret(file: &Path) -> Result<String, TrustError> {
     let first = secrets.first().map(Secret::line);
     first.ok_or_else(|| TrustError::Malformed {
         file: file.display().to_string(),
-        why: "it is empty".to_owned(),
+        why: "file is empty".to_owned(),
     })
 }
 
@@ -340,12 +342,12 @@ fn explained(error: io::Error) -> io::Error {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
             (
                 io::ErrorKind::PermissionDenied,
-                "its cluster has another secret: compare the files",
+                "authentication failed: the agent uses a different cluster secret; compare the secret files",
             )
         }
         Some(Error::InvalidMessage(_)) => (
             io::ErrorKind::Unsupported,
-            "it speaks no TLS: its agent has no secret yet",
+            "agent does not accept TLS: it has no cluster secret yet",
         ),
         _ => return error,
     };

@@ -35,8 +35,7 @@ pub fn grant(secret: &Path, name: &str, role: Role, until: SystemTime) -> Result
         .map(Authority::of)
         .collect::<Result<Vec<_>, TrustError>>()?;
     let own = authorities[0].issue(&Caller::certificate_names(name, role), false, Some(until))?;
-    let mut file =
-        format!("# {name} may do in this cluster what the role {role} may. The key is a secret.\n");
+    let mut file = format!("# pgctl credential for {name} with role {role}. Keep this file secret.\n");
     file += &own.certificate.pem();
     file += &own.key.serialize_pem();
     for authority in &authorities {
@@ -49,18 +48,19 @@ impl Grant {
     /// `None` if the text is of another kind.
     pub fn read(text: &str) -> Option<Result<Grant, String>> {
         text.contains("-----BEGIN ").then(|| {
-            let wrong =
-                |what: &str, error: &dyn std::fmt::Display| format!("its {what} cannot be read: {error}");
+            let wrong = |what: &str, error: &dyn std::fmt::Display| {
+                format!("could not read the {what} of the credential: {error}")
+            };
             let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| wrong("key", &error))?;
             let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
             let mut certificates = certificates
                 .collect::<Result<Vec<_>, _>>()
                 .map_err(|error| wrong("certificate", &error))?
                 .into_iter();
-            let certificate = certificates.next().ok_or("it has no certificate")?;
+            let certificate = certificates.next().ok_or("credential contains no certificate")?;
             let authorities: Vec<_> = certificates.collect();
             match authorities.is_empty() {
-                true => Err("it does not say whom to believe: ask for another".to_owned()),
+                true => Err("credential contains no CA certificate; request a new credential".to_owned()),
                 false => Ok(Grant {
                     certificate,
                     key,

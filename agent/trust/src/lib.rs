@@ -30,20 +30,22 @@ pub use trust::{Trust, refused};
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
     #[error(
-        "{file} cannot be read: {error}; `pgctl secret new` writes such a file, the same for all nodes of a cluster"
+        "could not read secret file \"{file}\": {error}; all nodes of a cluster need the same file, which \
+         \"pgctl secret new\" creates"
     )]
     Unreadable { file: String, error: std::io::Error },
     #[error("{file}: {why}")]
     File { file: String, why: String },
-    #[error("{file} holds no secret of a cluster: {why}")]
+    #[error("file \"{file}\" contains no valid cluster secret: {why}")]
     Malformed { file: String, why: String },
     #[error(
-        "{0:?} cannot be the name of an access: use 1 to 40 of a-z 0-9 -, with a letter or digit at both ends"
+        "invalid credential name {0:?}: use 1 to 40 lowercase letters, digits or hyphens, with a letter \
+         or digit at both ends"
     )]
     Name(String),
-    #[error("the operating system gives no random numbers")]
+    #[error("could not obtain random numbers from the operating system")]
     Random,
-    #[error("a certificate could not be made: {0}")]
+    #[error("could not create certificate: {0}")]
     Certificate(String),
 }
 

@@ -19,14 +19,18 @@ pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
     let found = CertificateDer::pem_slice_iter(&read(file)?).collect::<Result<Vec<_>, _>>();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(unusable(file, "it holds no certificate in PEM")),
+        Ok(_) => Err(unusable(file, "file contains no PEM certificate")),
         Err(error) => Err(unusable(file, &error.to_string())),
     }
 }
 
 pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TrustError> {
-    PrivateKeyDer::from_pem_slice(&read(file)?)
-        .map_err(|_| unusable(file, "it holds no private key in PEM, or one with a password"))
+    PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|_| {
+        unusable(
+            file,
+            "file contains no PEM private key, or the key is protected by a password",
+        )
+    })
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, TrustError> {

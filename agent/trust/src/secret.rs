@@ -39,7 +39,7 @@ impl Secret {
             .map(|(at, line)| Secret::of_line(line).map_err(|why| format!("line {}: {why}", at + 1)))
             .collect::<Result<Vec<Secret>, String>>()?;
         match secrets.is_empty() {
-            true => Err("it is empty: write one with `pgctl secret new`".to_owned()),
+            true => Err("file is empty; create a secret with \"pgctl secret new\"".to_owned()),
             false => Ok(secrets),
         }
     }
@@ -47,16 +47,16 @@ impl Secret {
     fn of_line(line: &str) -> Result<Secret, String> {
         let Some(digits) = line.strip_prefix(PREFIX) else {
             return Err(format!(
-                "a secret begins with {PREFIX}: write one with `pgctl secret new`"
+                "a secret must begin with {PREFIX}; create one with \"pgctl secret new\""
             ));
         };
         let bytes = bytes(digits).filter(|bytes| bytes.len() == LENGTH + CHECK);
         let Some(bytes) = bytes else {
-            return Err("it is not whole: copy the file anew".to_owned());
+            return Err("secret is incomplete or malformed; copy the file again".to_owned());
         };
         let (secret, check) = bytes.split_at(LENGTH);
         if checksum(secret) != check {
-            return Err("it is damaged: copy the file anew".to_owned());
+            return Err("secret is damaged (checksum mismatch); copy the file again".to_owned());
         }
         let mut own = [0; LENGTH];
         own.copy_from_slice(secret);

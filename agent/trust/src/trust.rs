@@ -70,7 +70,7 @@ impl Trust {
                 true if self.plaintext => Ok((Stream::Plain(stream), Caller::unasked())),
                 true => {
                     refuse(stream).await?;
-                    Err(io::Error::other("it speaks no TLS"))
+                    Err(io::Error::other("client did not use TLS"))
                 }
                 false => Err(io::ErrorKind::UnexpectedEof.into()),
             }
@@ -82,6 +82,7 @@ impl Trust {
 }
 
 /// What somebody without a secret is told; older versions of `pgctl` show it as well.
+/// Released clients match this text, so it must not change.
 const REFUSAL: &str = "this agent talks only to those who have the secret of its cluster: \
                        run pgctl on a node as root, or name the file with --secret-file";
 
@@ -90,11 +91,18 @@ const REFUSAL: &str = "this agent talks only to those who have the secret of its
 #[must_use]
 pub fn refused(error: &(dyn Error + 'static)) -> Option<&'static str> {
     const ANSWERS: [(&str, &str); 3] = [
-        (REFUSAL, REFUSAL),
-        ("CertificateExpired", "this access has ended: ask for another"),
+        (
+            REFUSAL,
+            "authentication failed: the agent requires the cluster secret or a credential; run pgctl with \
+             sudo on a node, or use --secret-file",
+        ),
+        (
+            "CertificateExpired",
+            "authentication failed: the credential has expired; request a new one",
+        ),
         (
             "UnknownCA",
-            "the cluster has another secret by now: ask for another access",
+            "authentication failed: the cluster secret has changed; request a new credential",
         ),
     ];
     let causes = std::iter::successors(Some(error), |error| (*error).source());

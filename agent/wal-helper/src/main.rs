@@ -43,6 +43,9 @@ fn main() -> ExitCode {
         .collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let code = match words.as_slice() {
+        ["--version" | "-V"] => {
+            writeln!(std::io::stdout(), "pgctl-wal {}", env!("BUILD_VERSION")).map_or(FAILED, |()| 0)
+        }
         [socket, "push", path] => push(Path::new(socket), path),
         [socket, "get", name, path] => get(
             Path::new(socket),
@@ -81,11 +84,11 @@ fn push(socket: &Path, path: &str) -> u8 {
     match ask(socket, &format!("push {path}"), ANSWER) {
         Ok((answer, _)) if answer == "ok" => 0,
         Ok((answer, _)) => {
-            complain(&format!("{path} is not archived: {answer}"));
+            complain(&format!("could not archive file \"{path}\": {answer}"));
             FAILED
         }
         Err(error) => {
-            complain(&format!("{path} is not archived: {error}"));
+            complain(&format!("could not archive file \"{path}\": {error}"));
             FAILED
         }
     }
@@ -98,7 +101,9 @@ fn get(socket: &Path, question: &str, path: &Path, within: Duration, otherwise: 
         // A standby asks several times a second; there its agent says what is wrong, and not the server's log.
         Err(_) if otherwise == ABSENT => ABSENT,
         Err(error) => {
-            complain(&format!("{question}: it could not be fetched: {error}"));
+            complain(&format!(
+                "could not fetch WAL file (request \"{question}\"): {error}"
+            ));
             otherwise
         }
     }
@@ -119,11 +124,11 @@ fn fetch(socket: &Path, question: &str, path: &Path, within: Duration) -> Result
     let unfinished = PathBuf::from(unfinished);
     let copied = File::create(&unfinished)
         .and_then(|mut file| std::io::copy(&mut (&mut rest).take(length), &mut file))
-        .map_err(|error| format!("{}: {error}", unfinished.display()))
+        .map_err(|error| format!("could not copy to file \"{}\": {error}", unfinished.display()))
         .and_then(|copied| {
             (copied == length)
                 .then_some(())
-                .ok_or_else(|| format!("the agent gave {copied} bytes of {length}"))
+                .ok_or_else(|| format!("agent sent only {copied} of {length} bytes"))
         })
         .and_then(|()| std::fs::rename(&unfinished, path).map_err(|error| error.to_string()));
     if copied.is_err() {
@@ -136,9 +141,14 @@ fn fetch(socket: &Path, question: &str, path: &Path, within: Duration) -> Result
 /// The first line of the agent's answer, and what follows.
 fn ask(socket: &Path, question: &str, within: Duration) -> Result<(String, BufReader<UnixStream>), String> {
     if question.contains('\n') {
-        return Err("the name has a line break in it".to_owned());
+        return Err("file name contains a line break".to_owned());
     }
-    let at = |error: std::io::Error| format!("the agent at {}: {error}", socket.display());
+    let at = |error: std::io::Error| {
+        format!(
+            "could not communicate with the agent at \"{}\": {error}",
+            socket.display()
+        )
+    };
     // To connect takes no time or fails: the socket is on this machine.
     let mut stream = UnixStream::connect(socket).map_err(at)?;
     stream.set_read_timeout(Some(within)).map_err(at)?;
@@ -148,7 +158,7 @@ fn ask(socket: &Path, question: &str, within: Duration) -> Result<(String, BufRe
     let mut answer = String::new();
     rest.read_line(&mut answer).map_err(at)?;
     if !answer.ends_with('\n') {
-        return Err("the agent went away before it answered".to_owned());
+        return Err("agent closed the connection without responding".to_owned());
     }
     Ok((answer.trim_end().to_owned(), rest))
 }

@@ -39,11 +39,11 @@ async fn those_who_hold_the_feature_level_back_are_named_with_the_reason() {
         panic!("{held_back:?}");
     };
     assert!(n1 == "n1" && upgrade.contains("upgrade it"), "{upgrade}");
-    assert!(w4 == "w4" && silent.contains("not heard of"), "{silent}");
+    assert!(w4 == "w4" && silent.contains("no report"), "{silent}");
 
     rig.silence(N1);
     let (_, _, held_back) = shown(&rig).await;
-    assert!(held_back[0].1.contains("not heard of"), "{held_back:?}");
+    assert!(held_back[0].1.contains("no report"), "{held_back:?}");
 
     rig.consensus.change(|state| state.level = FEATURE_LEVEL);
     assert_eq!(shown(&rig).await, (FEATURE_LEVEL, FEATURE_LEVEL, Vec::new()));
@@ -55,9 +55,6 @@ async fn what_comes_through_an_older_raft_leader_is_not_taken_for_their_word() {
     understands(&rig, &[(N1, 0), (N2, 0), (N3, FEATURE_LEVEL)]);
     let (_, _, held_back) = shown(&rig).await;
     let why: Vec<&str> = held_back.iter().map(|(_, why)| why.as_str()).collect();
-    assert!(
-        why[0].contains("not known while the older agent of n2"),
-        "{why:?}"
-    );
+    assert!(why[0].contains("unknown while the older agent of n2"), "{why:?}");
     assert!(why[1].contains("upgrade it"), "{why:?}");
 }

@@ -129,7 +129,7 @@ async fn a_failover_that_may_lose_commits_is_refused_with_the_figures_until_that
     );
     assert!(!risk.acknowledged_is_safe && risk.target_ready);
     let status = rig.failover("n2", false).await.expect_err("refused");
-    assert!(status.message().contains("256 bytes"), "{}", status.message());
+    assert!(status.message().contains("256 B"), "{}", status.message());
     refused(
         rig.failover("n2", false).await,
         Code::FailedPrecondition,

@@ -78,7 +78,8 @@ impl LogContent {
                         file = LOG_FILE,
                         offset,
                         lost = bytes.len() - offset,
-                        "cutting off a record that a crash has torn; nobody was told of it"
+                        "truncating an incomplete Raft log record left by a crash; the record was never \
+                         acknowledged"
                     );
                     return Ok((content, offset));
                 }
@@ -113,7 +114,7 @@ impl LogContent {
 
     fn take(&mut self, record: peer::Record) -> Result<(), Unfit> {
         let Some(record) = record.record else {
-            return Err(Unfit::TooOld(TooOld::new("a record of another kind")));
+            return Err(Unfit::TooOld(TooOld::new("a record of an unknown type")));
         };
         match record {
             record::Record::Vote(vote) => self.vote = Some(wire::vote_in(vote)?),
@@ -143,7 +144,7 @@ impl LogContent {
             Some(last) => last.index.checked_add(1) == Some(index) || self.entries.contains_key(&index),
         };
         if !fits {
-            return Err(format!("entry {index} does not follow the ones before it"));
+            return Err(format!("entry {index} is out of sequence"));
         }
         self.entries.insert(index, entry);
         Ok(())

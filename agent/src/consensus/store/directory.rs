@@ -77,7 +77,7 @@ impl StateDir {
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(|error| failed("cannot create the state directory", error))?;
+            .map_err(|error| failed("could not create state directory", error))?;
         let lock = OpenOptions::new()
             .read(true)
             .write(true)
@@ -85,16 +85,16 @@ impl StateDir {
             .truncate(false)
             .mode(0o600)
             .open(path.join(LOCK_FILE))
-            .map_err(|error| failed("cannot create the lock file in", error))?;
+            .map_err(|error| failed("could not create the lock file in", error))?;
         let mut lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(mut file, errno)| {
             if errno != nix::errno::Errno::EWOULDBLOCK {
-                return failed("cannot lock the state directory", errno.into());
+                return failed("could not lock state directory", errno.into());
             }
             let mut holder = String::new();
             // Only for the message: whoever holds the lock may not have written its number yet.
             let holder = match file.read_to_string(&mut holder) {
                 Ok(_) if !holder.trim().is_empty() => format!("process {}", holder.trim()),
-                _ => "of unknown process number".to_owned(),
+                _ => "unknown process ID".to_owned(),
             };
             OpenError::InUse {
                 path: path.to_owned(),
@@ -103,7 +103,7 @@ impl StateDir {
         })?;
         lock.set_len(0)
             .and_then(|()| write!(*lock, "{}", std::process::id()))
-            .map_err(|error| failed("cannot write the lock file in", error))?;
+            .map_err(|error| failed("could not write the lock file in", error))?;
         Ok(StateDir {
             path: path.to_owned(),
             _lock: lock,

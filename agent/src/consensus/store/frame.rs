@@ -34,10 +34,10 @@ pub fn check_header(bytes: &[u8], magic: [u8; 8]) -> Result<(), BadHeader> {
         return Err(BadHeader::Damaged("the file is shorter than its header"));
     };
     if header[..8] != magic {
-        return Err(BadHeader::Damaged("this is not the file that its name says"));
+        return Err(BadHeader::Damaged("invalid magic number in the file header"));
     }
     if crc32c::crc32c(&header[..12]).to_le_bytes() != header[12..] {
-        return Err(BadHeader::Damaged("the header's checksum is wrong"));
+        return Err(BadHeader::Damaged("header checksum mismatch"));
     }
     match header[8] {
         1..=FORMAT => Ok(()),
@@ -88,13 +88,13 @@ pub fn look(bytes: &[u8], offset: usize) -> At<'_> {
             // A torn frame is the last one: what follows a bad frame and is good was written later, and so the bad
             // one was durable.
             if (1..rest.len()).any(|ahead| whole_frame(&rest[ahead..]).is_ok()) {
-                return At::Damaged("what follows it is whole, so it was whole once");
+                return At::Damaged("invalid record is followed by valid records");
             }
             match flaw {
                 Flaw::CutShort => At::Torn,
                 _ if has_unwritten_sector(rest, offset) => At::Torn,
-                Flaw::Head => At::Damaged("the record's head does not match its checksum"),
-                Flaw::Contents => At::Damaged("the record does not match its checksum"),
+                Flaw::Head => At::Damaged("record header checksum mismatch"),
+                Flaw::Contents => At::Damaged("record checksum mismatch"),
             }
         }
     }

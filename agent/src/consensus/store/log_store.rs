@@ -41,24 +41,24 @@ impl LogStore {
 
         let snapshot = match directory
             .read(SNAPSHOT_FILE)
-            .map_err(failed("cannot read", &snapshots))?
+            .map_err(failed("could not read", &snapshots))?
         {
             Some(bytes) => Some(snapshot_file::read(&bytes, &snapshots)?),
             None => None,
         };
-        let bytes = match directory.read(LOG_FILE).map_err(failed("cannot read", &log))? {
+        let bytes = match directory.read(LOG_FILE).map_err(failed("could not read", &log))? {
             Some(bytes) => bytes,
             None if !may_create || snapshot.is_some() => {
                 return Err(incomplete(
                     &log,
-                    "the log is gone, and with it the votes that this node has given",
+                    "Raft log is missing, so the votes of this node are lost",
                 ));
             }
             None => {
                 let header = frame::header(content::MAGIC).to_vec();
                 directory
                     .replace(LOG_FILE, &header)
-                    .map_err(failed("cannot create", &log))?;
+                    .map_err(failed("could not create", &log))?;
                 header
             }
         };
@@ -67,15 +67,15 @@ impl LogStore {
         if content.purged > covered {
             return Err(incomplete(
                 &snapshots,
-                "the log begins after an entry that the snapshot does not have: the snapshot is missing or old",
+                "snapshot is missing or older than the start of the Raft log",
             ));
         }
         let mut file = directory
             .open_to_append(LOG_FILE)
-            .map_err(failed("cannot open", &log))?;
+            .map_err(failed("could not open", &log))?;
         if sound < bytes.len() {
             file.cut(sound as u64)
-                .map_err(failed("cannot cut a torn record off", &log))?;
+                .map_err(failed("could not truncate an incomplete record in", &log))?;
         }
 
         let content = Arc::new(Mutex::new(content));

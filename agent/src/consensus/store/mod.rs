@@ -38,31 +38,32 @@ pub const LOG_FILE: &str = "raft.log";
 pub const SNAPSHOT_FILE: &str = "raft.snapshot";
 
 /// How a node whose Raft state is unusable gets back into its cluster.
-pub const RECOVERY: &str = "its peers have all that was agreed on: stop the agent, move the state directory aside, \
-                            and start the agent again; it joins its cluster anew, under a fresh node number";
+pub const RECOVERY: &str = "stop the agent, move the state directory aside, and restart the agent; it rejoins under a new node \
+     ID and copies the cluster state from its peers";
 
 /// Why the state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("another agent ({holder}) uses the state directory {}: stop it, or give this one a directory of its own", path.display())]
+    #[error("another agent ({holder}) is using state directory \"{}\"; stop that agent, or change \
+         node.state_dir", path.display())]
     InUse { path: PathBuf, holder: String },
-    #[error(
-        "{what} {path}: {source}; check the directory's owner, its permissions and the space left on its disk"
-    )]
+    #[error("{what} \"{path}\": {source}; check the directory's owner, permissions and free disk space")]
     Io {
         what: &'static str,
         path: String,
         source: io::Error,
     },
-    #[error("{path} is damaged at byte {offset}: {why}; {RECOVERY}")]
+    #[error("file \"{path}\" is damaged at byte {offset}: {why}; {RECOVERY}")]
     Damaged { path: String, offset: u64, why: String },
-    #[error("{path} holds {what}")]
+    #[error("file \"{path}\" contains {what}")]
     TooOld { path: String, what: TooOld },
-    #[error("{path} has format {found}, and this agent reads format {known}: install a newer pgctl")]
+    #[error(
+        "file \"{path}\" has format {found}, but this agent supports format {known}; install a newer pgctl"
+    )]
     Newer { path: String, found: u8, known: u8 },
     #[error(
-        "{path} belongs to the node {found}, and this agent is configured as {configured}: correct node.name or \
-         node.state_dir"
+        "file \"{path}\" belongs to node \"{found}\", but this agent is configured as \"{configured}\"; \
+         correct node.name or node.state_dir"
     )]
     OtherNode {
         path: String,

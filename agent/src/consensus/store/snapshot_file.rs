@@ -4,6 +4,7 @@ use super::frame::{self, At, BadHeader, HEADER_LEN};
 use super::{OpenError, SNAPSHOT_FILE};
 use crate::consensus::types::Snapshot;
 use crate::consensus::wire;
+use agent_core::units::Size;
 use prost::Message;
 use proto::peer;
 use std::io;
@@ -16,7 +17,7 @@ pub(super) fn write(snapshot: &Snapshot) -> io::Result<Vec<u8>> {
     let frame = frame::frame(&message).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::FileTooLarge,
-            format!("a snapshot of {} bytes cannot be kept", message.len()),
+            format!("Raft snapshot is too large ({})", Size(message.len() as u64)),
         )
     })?;
     let mut bytes = frame::header(MAGIC).to_vec();
@@ -46,9 +47,9 @@ pub(super) fn read(bytes: &[u8], path: &str) -> Result<Snapshot, OpenError> {
             .map_err(|why| damaged(HEADER_LEN, why)),
         At::Frame { next, .. } => Err(damaged(
             next,
-            format!("there is more in {SNAPSHOT_FILE} than a snapshot"),
+            format!("unexpected data after the snapshot in {SNAPSHOT_FILE}"),
         )),
         At::Damaged(why) => Err(damaged(HEADER_LEN, why.to_owned())),
-        At::End | At::Torn => Err(damaged(HEADER_LEN, "the file ends too early".to_owned())),
+        At::End | At::Torn => Err(damaged(HEADER_LEN, "unexpected end of file".to_owned())),
     }
 }

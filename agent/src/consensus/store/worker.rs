@@ -6,6 +6,7 @@ use super::frame;
 use super::{LOG_FILE, SNAPSHOT_FILE, snapshot_file};
 use crate::consensus::types::{LogId, Snapshot};
 use agent_core::health::LogWrites;
+use agent_core::units::Size;
 use prost::Message;
 use proto::peer;
 use std::collections::VecDeque;
@@ -59,7 +60,7 @@ impl DiskJobs {
         let (tx, rx) = oneshot::channel();
         self.send(task(Box::new(move |outcome| drop(tx.send(outcome)))));
         rx.await
-            .unwrap_or_else(|_| Err(io::Error::other("the Raft store's writer has died")))
+            .unwrap_or_else(|_| Err(io::Error::other("the Raft store's writer thread exited")))
     }
 
     /// Keeps `snapshot` on disk, unless a newer one is there.
@@ -284,7 +285,7 @@ impl DiskWorker {
                 _ => "check its disk",
             };
             let told = format!(
-                "cannot write the Raft state in {}: {error}; {advice}, then restart the agent",
+                "could not write the Raft state in \"{}\": {error}; {advice}, then restart the agent",
                 self.directory.show("")
             );
             tracing::error!("{told}");
@@ -338,7 +339,7 @@ impl DiskWorker {
 fn too_long(bytes: usize) -> io::Error {
     io::Error::new(
         io::ErrorKind::FileTooLarge,
-        format!("a record of {bytes} bytes cannot be written"),
+        format!("Raft log record is too large ({})", Size(bytes as u64)),
     )
 }
 

@@ -89,7 +89,7 @@ impl Guard {
             None => Some(
                 line.trouble
                     .clone()
-                    .unwrap_or_else(|| "it is being started".to_owned()),
+                    .unwrap_or_else(|| "guard process is starting".to_owned()),
             ),
         }
     }
@@ -163,12 +163,12 @@ impl Keeper {
                         .unwrap_or_else(PoisonError::into_inner);
                     let why = line.trouble.get_or_insert_default().clone();
                     drop(line);
-                    tracing::warn!(why, "the guard is lost; another is started");
+                    tracing::warn!(why, "lost contact with the guard process; starting a new one");
                 }
                 Err(error) => {
                     let why = format!(
-                        "the guard could not be started: {error}; without one this node holds no lease. Check the \
-                         limits on processes and the free space of the agent's state_dir"
+                        "could not start the guard process: {error}; this node cannot hold a lease \
+                         without it; check the process limit and free space in node.state_dir"
                     );
                     if said.is_none_or(|at| at.elapsed() >= SAY_AGAIN) {
                         tracing::error!("{why}");
@@ -205,10 +205,12 @@ impl Keeper {
                 .as_mut()
                 .and_then(|child| child.try_wait().ok().flatten());
             if let Some(status) = ended {
-                return Err(io::Error::other(format!("it ended at once, with {status}")));
+                return Err(io::Error::other(format!("process exited immediately ({status})")));
             }
             if begun.elapsed() >= START {
-                return Err(io::Error::other(format!("it did not answer within {START:?}")));
+                return Err(io::Error::other(format!(
+                    "process did not respond within {START:?}"
+                )));
             }
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -270,7 +272,7 @@ fn end(socket: &Socket) {
     if peer.pid() > 1 {
         tracing::warn!(
             pid = peer.pid(),
-            "the guard does not answer: it is ended and replaced"
+            "guard process is not responding; killing and replacing it"
         );
         let _ = kill(Pid::from_raw(peer.pid()), Signal::SIGKILL);
         // Its lock is free when it is gone; if this is too short, the next attempt finds it so.

@@ -16,6 +16,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
+use tracing::Level;
 
 /// A guard that has nothing to do and hears from no agent for so long ends itself; the next agent starts another.
 const LONELY: Duration = Duration::from_secs(10);
@@ -43,9 +44,9 @@ pub struct Duties {
 /// Why a guard could not begin.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
-    #[error("another guard is at work for {}: nothing to do", .0.display())]
+    #[error("another guard is already running for \"{}\"", .0.display())]
     AtWork(PathBuf),
-    #[error("could not {doing} {}: {source}; check the permissions and the free space of the agent's state_dir", path.display())]
+    #[error("could not {doing} \"{}\": {source}; check the permissions and free space of node.state_dir", path.display())]
     Io {
         doing: &'static str,
         path: PathBuf,
@@ -75,7 +76,10 @@ pub fn run(duties: &Duties) -> Result<(), GuardError> {
     hardening::run_this_thread_first();
     // A rehearsal brings the code of the fence into memory, and locks it there.
     let found = (duties.look_up)();
-    log.say(format!("the guard is ready; {found} processes of the server run"));
+    log.say(
+        Level::INFO,
+        format!("guard is ready; {found} server processes are running"),
+    );
     let mut guard = Guard {
         duties,
         watch: Watch::default(),
@@ -86,7 +90,9 @@ pub fn run(duties: &Duties) -> Result<(), GuardError> {
         log,
     };
     while guard.turn() {}
-    guard.log.say("nobody needs the guard: it ends".to_owned());
+    guard
+        .log
+        .say(Level::INFO, "guard is no longer needed and is exiting".to_owned());
     Ok(())
 }
 
@@ -220,17 +226,26 @@ impl Guard<'_> {
                     let _ = agent.send(&self.tell().encode());
                 }
                 let took = begun.elapsed();
-                self.log.say(format!(
-                    "the lease of epoch {epoch} ran out and nobody had renewed it: ended {} processes of the \
-                     server in {took:?}",
-                    ended.processes
-                ));
+                let level = if ended.processes == 0 {
+                    Level::INFO
+                } else {
+                    Level::WARN
+                };
+                self.log.say(
+                    level,
+                    format!(
+                        "lease of epoch {epoch} expired: killed {} processes of the server in {took:.1?}",
+                        ended.processes
+                    ),
+                );
             }
             Err(why) => {
                 let pause = self.vain.map_or(FIRST_PAUSE, |(_, pause)| pause * 2);
                 self.vain = Some((Instant::now(), pause.min(LONGEST_PAUSE)));
-                self.log
-                    .say(format!("the lease of epoch {epoch} ran out, and {why}"));
+                self.log.say(
+                    Level::WARN,
+                    format!("could not fence the server after the lease of epoch {epoch} expired: {why}"),
+                );
             }
         }
     }
@@ -264,15 +279,19 @@ fn wait_for(listener: &Socket, agents: &[Socket], wait: Duration) -> Vec<bool> {
 
 /// Writes the log on a thread of its own: whoever reads it may be as stuck as the agent is.
 struct Log {
-    lines: Option<SyncSender<String>>,
+    lines: Option<SyncSender<(Level, String)>>,
 }
 
 impl Log {
     fn start() -> Log {
-        let (lines, said) = sync_channel::<String>(64);
+        let (lines, said) = sync_channel::<(Level, String)>(64);
         let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
-            for line in said {
-                tracing::warn!("{line}");
+            for (level, line) in said {
+                if level == Level::INFO {
+                    tracing::info!("{line}");
+                } else {
+                    tracing::warn!("{line}");
+                }
             }
         });
         Log {
@@ -281,9 +300,9 @@ impl Log {
     }
 
     /// Says it if the log can take it at once.
-    fn say(&self, line: String) {
+    fn say(&self, level: Level, line: String) {
         if let Some(lines) = &self.lines {
-            let _ = lines.try_send(line);
+            let _ = lines.try_send((level, line));
         }
     }
 }

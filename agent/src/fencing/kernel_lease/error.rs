@@ -7,35 +7,38 @@ use nix::errno::Errno;
 pub enum KernelLeaseError {
     /// No capability for it.
     #[error(
-        "this process may not change the kernel's packet rules; give the agent CAP_NET_ADMIN (its systemd unit does), \
-         or set fencing.kernel_lease = \"off\""
+        "permission denied to change nftables rules; give the agent CAP_NET_ADMIN (its systemd unit \
+         does), or set fencing.kernel_lease = \"off\""
     )]
     NotPermitted,
     /// No nf_tables, or a part of it is missing.
     #[error(
-        "the kernel lacks a part of nf_tables ({0}); load the modules nf_tables and nft_reject_inet, or set \
-         fencing.kernel_lease = \"off\""
+        "kernel lacks required nf_tables support ({0}); load the modules nf_tables and nft_reject_inet, \
+         or set fencing.kernel_lease = \"off\""
     )]
     Unsupported(Errno),
     /// Another process is the owner of the table, and runs.
     #[error(
-        "table inet {table} belongs to another process that still runs, perhaps an older agent that hangs; end it, \
-         then start again"
+        "nftables table \"inet {table}\" is owned by another running process, possibly a hung agent; stop \
+         that process, then restart the agent"
     )]
     Taken { table: String },
     /// The table is not as it was left.
-    #[error("table inet {table} was removed or changed by somebody else ({cause}); it will be made anew")]
+    #[error(
+        "nftables table \"inet {table}\" was removed or changed by another process ({cause}) and will be \
+         recreated"
+    )]
     Disturbed { table: String, cause: Errno },
     /// The deadline is here, or so near that opening is not worth it.
-    #[error("too little of the lease is left to let clients in")]
+    #[error("lease expires too soon to accept clients")]
     TooLate,
     /// The call to the kernel took so long that its timer might outlast the lease.
     #[error(
-        "the kernel took too long over a renewal, so it was not put in force; look for another program that changes \
-         large nftables rule sets, or for a machine that stalls"
+        "kernel lease renewal took too long and was not applied; check for host stalls and for programs \
+         that change large nftables rule sets"
     )]
     TooSlow,
     /// Anything else that the kernel answered.
-    #[error("the kernel refused a change of table inet {table}: {cause}")]
+    #[error("could not change nftables table \"inet {table}\": {cause}")]
     Refused { table: String, cause: Errno },
 }

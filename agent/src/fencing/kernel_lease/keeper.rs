@@ -171,7 +171,7 @@ impl Shared {
                 if trouble != standing.trouble
                     && let Some(error) = &trouble
                 {
-                    tracing::warn!(%error, "the kernel lease is in trouble");
+                    tracing::warn!(%error, "could not update the kernel lease");
                 }
                 standing.protected = gate.is_protected();
                 if !failed {
@@ -209,7 +209,7 @@ impl Shared {
 fn carry_out(gate: &mut Gate, wanted: Wanted) -> Result<(), KernelLeaseError> {
     match apply(gate, wanted) {
         Err(error @ KernelLeaseError::Disturbed { .. }) => {
-            tracing::warn!(%error, "making the kernel lease's table anew");
+            tracing::warn!(%error, "recreating the nftables table of the kernel lease");
             gate.mend()?;
             apply(gate, wanted)
         }

@@ -11,10 +11,10 @@ use agent_core::view::{FenceLayer, FenceLayerState};
 /// Why an agent that must have a kernel lease cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelLeaseStartError {
-    #[error("there is no kernel lease: {0}")]
+    #[error("could not set up the kernel lease: {0}")]
     Gate(#[from] KernelLeaseError),
     /// The operating system gave no thread.
-    #[error("could not start the thread of the kernel lease: {0}; raise the limit on threads")]
+    #[error("could not start the kernel lease thread: {0}; raise the thread limit")]
     Thread(std::io::Error),
 }
 
@@ -59,7 +59,7 @@ impl KernelLeasing {
             Err(error @ (KernelLeaseError::NotPermitted | KernelLeaseError::Unsupported(_)))
                 if policy == FencePolicy::Automatic =>
             {
-                tracing::warn!(%error, "no kernel lease: if the agent is frozen, its server goes on answering");
+                tracing::warn!(%error, "kernel lease is not available; client traffic is not blocked if the agent hangs");
                 Ok(KernelLeasing::Missing(error))
             }
             Err(error) => Err(error.into()),
@@ -88,7 +88,8 @@ impl KernelLeasing {
                     None if standing.protected => (FenceLayerState::On, String::new()),
                     None => (
                         FenceLayerState::On,
-                        "other programs can remove it: the kernel is older than 6.9".to_owned(),
+                        "other programs can remove the nftables table: the kernel is older than 6.9"
+                            .to_owned(),
                     ),
                 }
             }
@@ -114,7 +115,7 @@ pub fn probe(place: &Place, clock: Clock) -> Result<(), KernelLeaseError> {
 fn remove_leftover(place: Place, clock: Clock) -> Result<(), KernelLeaseError> {
     match Gate::find(place, clock) {
         Ok(Some(gate)) => {
-            tracing::info!("removing the table of a kernel lease that is no longer wanted");
+            tracing::info!("removing the nftables table of the disabled kernel lease");
             gate.remove()
         }
         // Where no rules can be made, none were left.

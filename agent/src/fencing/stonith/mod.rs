@@ -39,20 +39,20 @@ pub struct Answer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
     /// No device of this node's configuration turns that node off.
-    #[error("fencing.devices of this node names no device for {0}: add one, the same on every node")]
+    #[error("no fence device is configured for node \"{0}\"; add one to fencing.devices on every node")]
     NoDevice(String),
     /// The program could not be started.
-    #[error("{program} could not be started: {detail}")]
+    #[error("could not start fence program \"{program}\": {detail}")]
     NotStarted { program: String, detail: String },
     /// It did not end, or the machine was not off, within the deadline.
-    #[error("{device}: {doing} did not come to an end within {} s", deadline.as_secs_f32())]
+    #[error("{device}: action \"{doing}\" timed out after {} s", deadline.as_secs_f32())]
     TooLate {
         device: String,
         doing: &'static str,
         deadline: Duration,
     },
     /// It ended badly.
-    #[error("{device}: {doing} failed with {how}{}", excerpt::quoted(output))]
+    #[error("{device}: action \"{doing}\" failed with {how}{}", excerpt::quoted(output))]
     Failed {
         device: String,
         doing: &'static str,
@@ -60,7 +60,8 @@ pub enum DeviceError {
         output: String,
     },
     /// The order was taken, and the machine stays on.
-    #[error("{device}: the order to turn off was taken, but {} s later the device says that the machine is on", after.as_secs_f32())]
+    #[error("{device}: the power-off request was accepted, but {} s later the device reports that the machine \
+         is on", after.as_secs_f32())]
     StaysOn { device: String, after: Duration },
 }
 
@@ -112,7 +113,7 @@ impl Stonith {
             match device.turn_off(deadline).await {
                 Ok(off) => return Ok(off),
                 Err(error) => {
-                    tracing::warn!(node, %error, "a fence device did not turn the machine off");
+                    tracing::warn!(node, %error, "fence device could not power off the machine");
                     last = error;
                 }
             }

@@ -137,6 +137,6 @@ fn end_group(group: Option<i32>) {
     let Some(group) = group else { return };
     let group = nix::unistd::Pid::from_raw(group);
     if let Err(error) = nix::sys::signal::killpg(group, nix::sys::signal::Signal::SIGKILL) {
-        tracing::debug!(%error, "a fence program had ended already");
+        tracing::debug!(%error, "fence program has already exited");
     }
 }

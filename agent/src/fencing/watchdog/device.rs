@@ -41,7 +41,7 @@ impl Device for KernelWatchdog {
         if !kind.is_char_device() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "it is no character device",
+                "not a character device",
             ));
         }
         nix::unistd::access(&self.path, nix::unistd::AccessFlags::W_OK)?;

@@ -61,17 +61,17 @@ impl Keeper {
             Order::Pet(epoch) => match self.device.pet() {
                 Ok(()) => self.armed = Some(epoch),
                 Err(error) => {
-                    tracing::error!(device = self.device.name(), %error, "the watchdog cannot be petted: this machine will be reset");
+                    tracing::error!(device = self.device.name(), %error, "could not send a keepalive to the watchdog; this machine will be reset");
                 }
             },
-            Order::Close => self.close("it is not needed any more"),
+            Order::Close => self.close("no longer needed"),
         }
     }
 
     /// The agent is stopped on purpose.
     pub(super) fn stop(&mut self) {
         if self.armed.is_some() {
-            self.close("the agent was told to stop");
+            self.close("agent is stopping");
         }
     }
 
@@ -134,7 +134,7 @@ impl Keeper {
                     self.timeout_s = in_force;
                     self.terms = None;
                     if lease.timing.watchdog_patience(in_force).is_none() {
-                        self.close("its timeout is too long");
+                        self.close("timeout is too long");
                     }
                 }
                 if self.armed.is_some() {
@@ -145,7 +145,7 @@ impl Keeper {
                 format!("{name}: {}", no_room(&lease.timing, in_force))
             }
         };
-        tracing::error!(failed, "the watchdog could not be armed");
+        tracing::error!(failed, "could not arm the watchdog");
         self.failure = Some((failed, lease.now.plus(TRY_AGAIN)));
     }
 
@@ -156,7 +156,7 @@ impl Keeper {
                 self.armed = None;
             }
             Err(error) => {
-                tracing::error!(device = self.device.name(), %error, "the watchdog cannot be closed: this machine will be reset");
+                tracing::error!(device = self.device.name(), %error, "could not close the watchdog; this machine will be reset");
             }
         }
     }
@@ -183,7 +183,7 @@ fn no_room(timing: &Timing, timeout_s: u64) -> String {
         .map(|check| format!("{}: {}", check.rule, check.arithmetic))
         .collect();
     format!(
-        "the terms of the lease leave no room for it: {}",
+        "watchdog timeout does not fit the lease timing: {}",
         broken.join("; ")
     )
 }

@@ -154,7 +154,7 @@ impl Watchdog {
             .changed
             .wait_timeout_while(desk, STOP, |desk| !desk.ended);
         if waited.is_ok_and(|(desk, _)| !desk.ended) {
-            tracing::error!("the watchdog could not be closed in time: this machine may be reset");
+            tracing::error!("could not close the watchdog in time; this machine may be reset");
         }
     }
 }

@@ -267,7 +267,10 @@ fn terms_without_room_close_it_and_are_told() {
     rig.renew_for(3_000);
     let report = rig.keeper.report();
     assert_eq!(report.state, WatchdogState::Absent);
-    assert!(report.detail.contains("P + W"), "{report:?}");
+    assert!(
+        report.detail.contains("does not fit the lease timing"),
+        "{report:?}"
+    );
     rig.fake
         .with(|kernel| assert_eq!((kernel.reset_at, kernel.armed), (None, None)));
 }

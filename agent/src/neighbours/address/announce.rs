@@ -24,7 +24,7 @@ fn hardware(interface: &str) -> io::Result<Hardware> {
     let bytes: Vec<u8> = digits.collect::<Result<_, _>>().map_err(io::Error::other)?;
     bytes
         .try_into()
-        .map_err(|_| io::Error::other(format!("{interface} is no Ethernet")))
+        .map_err(|_| io::Error::other(format!("interface \"{interface}\" is not an Ethernet interface")))
 }
 
 /// Some go by a question with the address as its sender, others by an answer that nobody has asked for.

@@ -56,13 +56,13 @@ impl Addresses {
             let done = tokio::task::spawn_blocking(move || own.step(wanted, told));
             match done.await.map_err(io::Error::other).and_then(|done| done) {
                 Ok(()) if wanted && is_new => {
-                    tracing::info!(addresses = %self, "this node has the primary's address")
+                    tracing::info!(addresses = %self, "virtual IP assigned to this node")
                 }
                 Ok(()) if !wanted => {
-                    tracing::info!(addresses = %self, "this node has given the primary's address up")
+                    tracing::info!(addresses = %self, "virtual IP removed from this node")
                 }
                 Ok(()) => {}
-                Err(error) => tracing::warn!(%error, addresses = %self, "the primary's address"),
+                Err(error) => tracing::warn!(%error, addresses = %self, "could not update the virtual IP"),
             }
             held.done(wanted);
         }
@@ -135,7 +135,7 @@ fn index(interface: &str) -> io::Result<u32> {
     let text = std::fs::read_to_string(&path).map_err(|error| {
         io::Error::new(
             error.kind(),
-            format!("there is no interface {interface}: {error}"),
+            format!("could not find network interface \"{interface}\": {error}"),
         )
     })?;
     text.trim().parse().map_err(io::Error::other)

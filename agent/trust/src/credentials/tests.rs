@@ -148,7 +148,7 @@ async fn another_secret_is_refused_in_words() {
     let files = Files::new();
     let (own, other) = (files.secret("own"), files.secret("other"));
     let refused = meet(&agent(&other), &agent(&own)).await.expect_err("refused");
-    assert!(refused.contains("another secret"), "{refused}");
+    assert!(refused.contains("different cluster secret"), "{refused}");
 }
 
 #[tokio::test]
@@ -226,6 +226,6 @@ async fn who_speaks_no_tls_is_told_apart() {
     };
     let stream = TcpStream::connect(address).await.expect("it listens");
     let (refused, ()) = tokio::join!(own.connect(stream), answer);
-    let refused = refused.expect_err("no TLS").to_string();
-    assert!(refused.contains("no TLS"), "{refused}");
+    let refused = refused.expect_err("does not accept TLS").to_string();
+    assert!(refused.contains("does not accept TLS"), "{refused}");
 }
