@@ -1,0 +1,122 @@
+//! Generates `docs/metrics.md` from the agent's source code.
+//!
+//! A scrape would miss the metrics that depend on a node's role or state. The scan instead covers both ways to export a
+//! metric: `Page`, which is private to the core's `health` module, and literal exposition text anywhere in the agent.
+
+use super::{check_page, root, sources, wrap};
+use std::collections::BTreeMap;
+
+const INTRODUCTION: &str = "\
+This page lists every metric that an agent can export, with its type and HELP text. Metrics without a known value are
+omitted from a scrape. See [Monitoring](monitoring.md) for labels and alerts.
+";
+/// The name prefix, heading and HTTP path of each group of metrics.
+const GROUPS: [(&str, &str, &str); 2] = [
+    ("pgctl_", "Agent metrics", "/metrics"),
+    (
+        "patroni_",
+        "Patroni-compatible metrics",
+        "/metrics?compat=patroni",
+    ),
+];
+
+/// The type and HELP text of each metric, by name.
+type Metrics = BTreeMap<String, (String, String)>;
+
+#[test]
+fn page_is_current() {
+    let health = root().join("agent/core/src/health");
+    let mut metrics = Metrics::new();
+    for (path, source) in sources(&root().join("agent"), "rs") {
+        if path == health.join("page.rs") {
+            let only_gauges = source
+                .split("# TYPE ")
+                .skip(1)
+                .all(|rest| rest.starts_with("{metric} gauge"));
+            assert!(only_gauges, "add the new metric type of Page to this generator");
+            continue;
+        }
+        scan_exposition_text(&source, &mut metrics);
+        if path.starts_with(&health) && source.contains("Page") {
+            scan_gauges(&source, &mut metrics);
+        }
+    }
+    let mut page = INTRODUCTION.to_owned();
+    for (prefix, heading, path) in GROUPS {
+        assert!(
+            metrics.keys().any(|name| name.starts_with(prefix)),
+            "found no {prefix} metrics"
+        );
+        page += &format!("\n## {heading}\n\nExported at `{path}`.\n\n");
+        for (name, (kind, help)) in metrics.iter().filter(|(name, _)| name.starts_with(prefix)) {
+            page += &wrap("- ", &format!("`{name}` ({kind}): {help}"));
+        }
+    }
+    check_page("metrics.md", "Metric reference", &page);
+}
+
+/// Finds each name literal and the HELP literal after it. Fails on any other way to name a metric.
+fn scan_gauges(source: &str, metrics: &mut Metrics) {
+    for call in [".gauge(", ".labelled("] {
+        for rest in source.split(call).skip(1) {
+            let name = rest.split(',').next().unwrap_or_default().trim();
+            // These two variables pass on literals from the same file.
+            let is_known =
+                matches!(name, "metric" | "name") || name.strip_prefix('"').is_some_and(has_prefix);
+            assert!(is_known, "unsupported metric name: {name}");
+        }
+    }
+    for (prefix, ..) in GROUPS {
+        for (at, _) in source.match_indices(&format!("\"{prefix}")) {
+            let (name, rest) = literal(&source[at..]).expect("unterminated string");
+            let (help, _) = literal(rest.trim_start_matches([',', ' ', '\n']))
+                .unwrap_or_else(|| panic!("metric {name} is not followed by a HELP literal"));
+            add(metrics, name, "gauge", help);
+        }
+    }
+}
+
+fn scan_exposition_text(source: &str, metrics: &mut Metrics) {
+    for rest in source.split("# TYPE ").skip(1) {
+        let line = rest.split(['\\', '"', '\n']).next().unwrap_or_default();
+        let (name, kind) = line.split_once(' ').expect("invalid TYPE line");
+        let (help, _) = source
+            .split_once(&format!("# HELP {name} "))
+            .and_then(|(_, rest)| rest.split_once("\\n"))
+            .unwrap_or_else(|| panic!("metric {name} has no HELP line"));
+        add(metrics, name, kind, help);
+    }
+}
+
+/// Splits off the string literal at the start of `source`, without its quotes.
+fn literal(source: &str) -> Option<(&str, &str)> {
+    let body = source.strip_prefix('"')?;
+    let (end, _) = body
+        .match_indices('"')
+        .find(|(at, _)| !body[..*at].ends_with('\\'))?;
+    Some((&body[..end], &body[end + 1..]))
+}
+
+fn has_prefix(name: &str) -> bool {
+    GROUPS.iter().any(|&(prefix, ..)| name.starts_with(prefix))
+}
+
+fn add(metrics: &mut Metrics, name: &str, kind: &str, help: &str) {
+    assert!(
+        has_prefix(name) && !name.contains('{'),
+        "unsupported metric name: {name}"
+    );
+    let entry = (kind.to_owned(), help.replace('\\', ""));
+    if let Some(previous) = metrics.insert(name.to_owned(), entry.clone()) {
+        assert_eq!(previous, entry, "metric {name} has conflicting definitions");
+    }
+}
+
+#[test]
+#[should_panic(expected = "unsupported metric name")]
+fn computed_names_are_rejected() {
+    scan_gauges(
+        r#"page.gauge(&format!("{prefix}_up"), "Help.", 1.0)"#,
+        &mut Metrics::new(),
+    );
+}
