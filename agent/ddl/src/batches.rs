@@ -83,7 +83,7 @@ pub fn of(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, Str
             && let Some(what) = catalog.looks(&known.body, &changed)
         {
             return Err(format!(
-                "{function}(), which operators or casts call, may look at {what}, which the update changes"
+                "{function}(), which operators or casts call, may read {what}, which the update changes"
             ));
         }
     }
@@ -93,7 +93,7 @@ pub fn of(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, Str
     let times = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
     let lower = parts.looks.sql.to_lowercase();
     if let Some(time) = times.iter().find(|time| lower.contains(**time)) {
-        return Err(format!("{time} may be another time in each batch"));
+        return Err(format!("{time} may return a different time in each batch"));
     }
     if parts.looks.names.iter().any(|name| name == "default") {
         defaults(&parts.columns, table, &changed, catalog)?;
@@ -110,7 +110,7 @@ fn calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Res
         let own = catalog.functions.get(name).filter(|_| known(call).is_none());
         if let Some(function) = own {
             if let Some(what) = catalog.looks(&function.body, changed) {
-                return Err(format!("{name}() may look at {what}, which the update changes"));
+                return Err(format!("{name}() may read {what}, which the update changes"));
             }
             continue;
         }
@@ -126,7 +126,7 @@ fn calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Res
             None => PLAIN.contains(&name) || name.starts_with("st_"),
         };
         if !plain {
-            return Err(format!("what {name}() looks at is not known"));
+            return Err(format!("the data that {name}() reads is unknown"));
         }
     }
     Ok(())
@@ -140,16 +140,18 @@ fn subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalog) -> 
             hidden: false,
         };
         if catalog.looks(&relation, changed).is_some() {
-            return Err(format!("its values come from {name}, which the update changes"));
+            return Err(format!(
+                "the new values come from {name}, which the update changes"
+            ));
         }
         if catalog.called(&lower).next().is_none() {
-            return Err(format!("what {name} shows is not known"));
+            return Err(format!("the definition of {name} is unknown"));
         }
     }
     let has = |word: &&str| query.expr.names.iter().any(|name| name == word);
     let volatile = |call: &&String| catalog.volatile(call) != Some(false);
     if let Some(call) = query.expr.calls.iter().find(volatile) {
-        return Err(format!("{call}() would be another one in each batch"));
+        return Err(format!("{call}() would return a different value in each batch"));
     }
     let of_many = query
         .expr
@@ -160,7 +162,7 @@ fn subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalog) -> 
         .iter()
         .any(has);
     if (of_many || some) && !query.of_each_row {
-        return Err("its subquery would be answered anew for each batch".to_owned());
+        return Err("the subquery would be evaluated again for each batch".to_owned());
     }
     Ok(())
 }
@@ -179,7 +181,9 @@ fn defaults(
         let Some(default) = default else { continue };
         calls(&default.calls, changed, catalog)?;
         if at_one_time(&default.sql, BEGUN) != default.sql {
-            return Err(format!("the default of {column} is another time in each batch"));
+            return Err(format!(
+                "the default of {column} returns a different time in each batch"
+            ));
         }
     }
     Ok(())
@@ -204,7 +208,7 @@ fn keys(columns: &[String], table: &Name, catalog: &Catalog) -> Result<(), Strin
             _ => false,
         };
         if broken {
-            return Err(format!("{name} need not hold between two batches"));
+            return Err(format!("constraint {name} may be violated between batches"));
         }
     }
     let refers = |constraint: &&Constraint| matches!(&constraint.kind, ConstraintKind::ForeignKey { parent_columns, .. } if parent_columns.iter().any(set));
@@ -214,7 +218,7 @@ fn keys(columns: &[String], table: &Name, catalog: &Catalog) -> Result<(), Strin
         .find(refers)
     {
         Some(constraint) => Err(format!(
-            "{} refers to what it changes",
+            "{} references a column that the update changes",
             constraint.name.as_deref().unwrap_or("a foreign key")
         )),
         None => Ok(()),

@@ -80,11 +80,14 @@ impl Options {
     /// The version is out of range, or a rule does not exist.
     pub fn check(&self) -> Result<(), String> {
         if !(OLDEST..=NEWEST).contains(&self.pg) {
-            return Err(format!("pg = {}: it must be from {OLDEST} to {NEWEST}", self.pg));
+            return Err(format!(
+                "unsupported version pg = {}: supported versions are {OLDEST} to {NEWEST}",
+                self.pg
+            ));
         }
         for rule in self.ignore.iter().chain(self.severity.keys()) {
             if rules::find(rule).is_none() {
-                return Err(format!("{rule} is no rule; docs/ddl-rules.md lists them"));
+                return Err(format!("unknown rule \"{rule}\"; see docs/ddl-rules.md"));
             }
         }
         Ok(())
@@ -116,7 +119,7 @@ pub struct Remark {
 
 /// What is said of scripts, and of parts of scripts, that take a migration back.
 pub const LEFT_OUT: &str =
-    "left out, for it takes the migration back; that is read only from a file that is named alone";
+    "skipped: down migrations are read only from a separate file that is specified on its own";
 
 /// Reads a dump of a schema (`pg_dump --schema-only`).
 #[must_use]
@@ -136,7 +139,7 @@ pub fn given_schema(dump: &str) -> Result<(Catalog, Option<Remark>), Remark> {
     if empty && !dump.contains("PostgreSQL database dump") {
         return Err(doubt.unwrap_or(Remark {
             line: 1,
-            message: "no table is made in it".to_owned(),
+            message: "the file creates no tables".to_owned(),
         }));
     }
     catalog.complete = doubt.is_none();
@@ -154,7 +157,12 @@ fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
             Act::AlterTable { table, .. } | Act::CreateIndex { table, .. } => {
                 let table = catalog.resolve(table);
                 let known = catalog.tables.contains_key(&table) || catalog.sequences.contains_key(&table);
-                (!known).then(|| (statement.line, format!("{table} is changed in it and not made")))
+                (!known).then(|| {
+                    (
+                        statement.line,
+                        format!("the file alters table {table} but does not create it"),
+                    )
+                })
             }
             _ => None,
         };
@@ -191,7 +199,7 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
             catalog.search_path = None;
             let backwards = read.backwards.iter().map(|line| Remark {
                 line: *line,
-                message: format!("what follows is {LEFT_OUT}"),
+                message: format!("the following section is {LEFT_OUT}"),
             });
             let comments = read.comments.iter().flatten();
             let mistakes = comments.filter_map(|(line, text)| mistake(*line, text));
@@ -343,7 +351,7 @@ impl<'o> Session<'o> {
                 verdict.fix = None;
                 for finding in &mut verdict.findings {
                     finding.message.push_str(&format!(
-                        " (An earlier file makes {relation}: this counts if that one has been deployed before.)"
+                        " (An earlier file creates {relation}: this finding applies if that file is already deployed.)"
                     ));
                 }
             }
@@ -386,8 +394,8 @@ impl<'o> Session<'o> {
                 });
                 if let Some(value) = used {
                     let message = format!(
-                        "'{value}' was added to its type in this transaction, and may not be used before that commits \
-                         (55P04). Add it in a transaction of its own."
+                        "Enum value '{value}' was added in this transaction and cannot be used until it commits (55P04). Add \
+                         the value in a separate transaction."
                     );
                     say("H64", Severity::Danger, message, "");
                 }
@@ -426,14 +434,14 @@ impl<'o> Session<'o> {
                 let another = alone.iter().find(|name| !self.held.contains(name));
                 if let Some(another) = another {
                     let message = format!(
-                        "The transaction already holds {first} and now waits for {another}: everybody waits for both, \
-                         and another change that takes them in the other order deadlocks. One table in a transaction."
+                        "The transaction holds a lock on {first} while waiting for {another}, which blocks both tables and can \
+                         deadlock with a transaction that locks them in the opposite order. Change one table per transaction."
                     );
                     say("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
                 } else if rows {
                     let message = format!(
-                        "The transaction holds {first} since its DDL, and everybody waits until these rows are written. \
-                         Commit the DDL first."
+                        "The lock that earlier DDL took on {first} blocks other sessions until these rows are written. Commit \
+                         the DDL first."
                     );
                     say("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
                 }
@@ -451,8 +459,7 @@ impl<'o> Session<'o> {
         if ddl && !alone.is_empty() && self.lock_timeout.is_none() && !self.advised {
             self.advised = true;
             let message = format!(
-                "Without a lock_timeout, waiting for {} makes everybody behind it wait too, for as long as the longest \
-                 transaction runs.",
+                "Without a lock_timeout, waiting for the lock on {} blocks later queries until the longest transaction ends.",
                 alone[0]
             );
             say("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
@@ -471,15 +478,15 @@ impl<'o> Session<'o> {
                 .collect();
         }
         if self.lock_timeout.is_some() && concurrent(&statement.act) {
-            let message = "A lock_timeout makes a CONCURRENTLY give up while it waits for old transactions, and leaves an \
-                           invalid index behind. It stops nobody: let it wait."
+            let message = "A lock_timeout can cancel a CONCURRENTLY command while it waits for old transactions, leaving an \
+                invalid index. Disable the timeout, because this wait does not block reads or writes."
                 .to_owned();
             say("H46", Severity::Advice, message, "SET lock_timeout = 0;");
         }
         if let Some(table) = verdict.rewrites.iter().next() {
             let message = format!(
-                "All of {table} goes through the WAL: standbys fall behind by as much, and queries on them are cancelled \
-                 when they replay the lock."
+                "All of {table} is written to WAL, which causes replication lag, and standby queries are canceled when the \
+                 lock is replayed."
             );
             verdict.findings.push(Finding {
                 rule: "H78",

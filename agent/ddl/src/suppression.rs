@@ -57,13 +57,13 @@ pub fn mistake(line: usize, comment: &str) -> Option<Remark> {
         STATEMENT | FILE => {
             let word = rules.find(|word| find(word).is_none())?;
             format!(
-                "{word} is no rule, so it suppresses nothing{}; docs/ddl-rules.md lists ids and names, and a reason stands behind \
-                 `because`",
+                "unknown rule \"{word}\" suppresses nothing{}; see docs/ddl-rules.md for rule IDs and names, and put the \
+                 reason after `because`",
                 alike(word)
             )
         }
         _ => format!(
-            "pgctl:{mark} has no meaning; to suppress a rule: `-- pgctl:ignore H45 because the table is empty`"
+            "unknown directive pgctl:{mark}; to suppress a rule, write `-- pgctl:ignore H45 because the table is empty`"
         ),
     };
     Some(Remark { line, message })
@@ -75,7 +75,7 @@ fn alike(word: &str) -> String {
         .iter()
         .find(|rule| rule.name.contains(&word) || word.contains(rule.name));
     near.map_or_else(String::new, |rule| {
-        format!(" (is it {}, {}?)", rule.id, rule.name)
+        format!(" (did you mean {}, {}?)", rule.id, rule.name)
     })
 }
 
@@ -90,14 +90,20 @@ mod tests {
             ("pgctl:ignore h45, create-index because it is tiny", None),
             ("pgctl:down a = b", None),
             ("we ignore H45", None),
-            ("pgctl:ignore H450 because it is tiny", Some("H450 is no rule")),
-            ("pgctl:ignore-file index because it is tiny", Some("(is it ")),
-            ("pgctl:ignore H45 it is tiny", Some("behind `because`")),
+            (
+                "pgctl:ignore H450 because it is tiny",
+                Some("unknown rule \"H450\""),
+            ),
+            (
+                "pgctl:ignore-file index because it is tiny",
+                Some("(did you mean "),
+            ),
+            ("pgctl:ignore H45 it is tiny", Some("after `because`")),
             (
                 "pgctl:ignored H45 because it is tiny",
-                Some("pgctl:ignored has no meaning"),
+                Some("unknown directive pgctl:ignored"),
             ),
-            ("pgctl: ignore H45 because it is tiny", Some("has no meaning")),
+            ("pgctl: ignore H45 because it is tiny", Some("unknown directive")),
         ] {
             let said = mistake(1, comment).map(|remark| remark.message);
             match hint {

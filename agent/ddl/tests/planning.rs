@@ -205,23 +205,23 @@ fn settings_of_the_session_go_with_every_step_behind_them_and_timeouts_are_ours(
 fn what_cannot_be_part_of_a_rollout_is_refused_with_its_line() {
     for (sql, line, word) in [
         ("SELECT 1;\n\\i other.sql\n", 2, "psql"),
-        ("CREATE TABEL x (a int)", 1, "read"),
+        ("CREATE TABEL x (a int)", 1, "parse"),
         (
             "BEGIN;\nCREATE INDEX CONCURRENTLY i ON orders (amount);\nCOMMIT;",
             2,
             "transaction",
         ),
-        ("BEGIN;\nSELECT 1;", 1, "never ends"),
-        ("COMMIT", 1, "no transaction"),
-        ("ROLLBACK", 1, "roll back"),
-        ("CREATE DATABASE x", 1, "by hand"),
-        ("ALTER SYSTEM SET fsync = off", 1, "by hand"),
+        ("BEGIN;\nSELECT 1;", 1, "no COMMIT"),
+        ("COMMIT", 1, "no matching BEGIN"),
+        ("ROLLBACK", 1, "ROLLBACK"),
+        ("CREATE DATABASE x", 1, "manually"),
+        ("ALTER SYSTEM SET fsync = off", 1, "manually"),
         ("COPY orders FROM STDIN;\n1\t2\t3\n\\.\n", 1, "rows"),
         ("DROP INDEX CONCURRENTLY a, b", 1, "one index at a time"),
         ("REINDEX DATABASE CONCURRENTLY x", 1, "one table at a time"),
-        ("VACUUM FULL", 1, "name the tables"),
-        ("CLUSTER", 1, "name the tables"),
-        ("VACUUM FULL orders, customers", 1, "one table"),
+        ("VACUUM FULL", 1, "specify each table"),
+        ("CLUSTER", 1, "specify each table"),
+        ("VACUUM FULL orders, customers", 1, "one statement per table"),
     ] {
         let refusals = planned(sql, &options()).expect_err(sql);
         assert_eq!(refusals.len(), 1, "{sql}: {refusals:?}");

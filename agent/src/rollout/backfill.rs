@@ -39,7 +39,7 @@ impl Key {
         let named = table.strip_prefix("ONLY ").unwrap_or(table);
         let oid: u32 = worker.number(&format!("SELECT {}::oid", relation(named))).await?;
         if oid == 0 {
-            return Err(Stop::Refused(format!("there is no table {table}")));
+            return Err(Stop::Refused(format!("table {table} does not exist")));
         }
         let sql = format!(
             "SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod) FROM pg_catalog.pg_index i \
@@ -50,8 +50,8 @@ impl Key {
         let found = worker.rows(&sql).await?;
         if found.is_empty() {
             return Err(Stop::Refused(format!(
-                "{table} has no primary key to go along in batches: abort, and write it between BEGIN and COMMIT, which runs it as one \
-                 statement"
+                "cannot update table {table} in batches: it has no primary key; run `pgctl ddl abort`, then put the statement \
+                 between BEGIN and COMMIT to run it without batches"
             )));
         }
         let rows =
@@ -157,8 +157,9 @@ pub(super) async fn carry(
             Batch::Last => break,
             Batch::Again(rows) => {
                 return Err(Stop::Refused(format!(
-                    "it changes the primary key of {}, along which it goes in batches: {rows} rows would be changed again by a later \
-                     batch. Abort, and write it between BEGIN and COMMIT, which runs it as one statement",
+                    "cannot update table {} in batches: the statement changes the primary key, so a later batch would update \
+                     {rows} rows again; run `pgctl ddl abort`, then put the statement between BEGIN and COMMIT to run it \
+                     without batches",
                     work.table
                 )));
             }
@@ -175,7 +176,7 @@ pub(super) async fn carry(
         let stall_ms = report.stall_ms;
         job.tell(|live| {
             live.doing = "backfilling";
-            live.detail = format!("{size} rows at a time");
+            live.detail = format!("{size} rows per batch");
             live.stall_ms = stall_ms;
             live.rows = entry.rows;
             live.rows_total = key.rows.max(entry.rows);

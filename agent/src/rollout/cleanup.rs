@@ -25,14 +25,14 @@ pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), Stop> {
             let report = StepReport {
                 epoch: job.epoch,
                 rows: entry.rows,
-                note: "was done when the rollout was aborted".to_owned(),
+                note: "completed before the rollout was aborted".to_owned(),
                 ..StepReport::default()
             };
             return job.done(number, report).await;
         }
         if entry.rows > 0 && !step.can_be_undone() {
             left = format!(
-                "{} rows that step {} had changed stay changed: before it is applied again, see to it that it leaves them out",
+                "{} rows updated by step {} stay changed; exclude them before you apply the statement again",
                 entry.rows,
                 number + 1
             );
@@ -57,7 +57,7 @@ pub(super) async fn whole_statement(job: &Job, refused: u32) -> Result<Option<u3
     }
     for number in first..refused {
         if !job.step(number)?.can_be_undone() {
-            return Err(Stop::Refused(format!("step {} has no way back", number + 1)));
+            return Err(Stop::Refused(format!("step {} cannot be undone", number + 1)));
         }
     }
     for number in (first..refused).rev() {

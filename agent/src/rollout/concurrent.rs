@@ -41,7 +41,7 @@ pub(super) async fn carry(
     }
     if !begun && matches!(built(&worker, &step.class).await?, IndexState::Done) {
         worker.rows(&ledger::mark_found(job, number)).await?;
-        report.note = "the index was there, with the same definition".to_owned();
+        report.note = "the index already existed with the same definition".to_owned();
         return Ok(report);
     }
     worker.rows(&ledger::begin(job, number)).await?;
@@ -116,26 +116,26 @@ async fn left(worker: &Db, step: &RolloutStep) -> Result<Left, Stop> {
             if_exists: true,
             ..
         } if !probe::exists(worker, table).await? => {
-            Left::Nothing("its table was dropped meanwhile".to_owned())
+            Left::Nothing("the table was dropped concurrently".to_owned())
         }
         StepClass::CreateIndex { .. } => match built(worker, &step.class).await? {
             IndexState::Absent => Left::Run(sql),
-            IndexState::Done => Left::Nothing("an earlier attempt had built it".to_owned()),
+            IndexState::Done => Left::Nothing("an earlier attempt built the index".to_owned()),
             IndexState::Broken(name) => Left::Remove(vec![name]),
             IndexState::Other(definition) => {
                 return Err(Stop::Refused(format!(
-                    "there is another index of that name: {definition}; choose another name, or drop it first"
+                    "a different index with this name already exists: {definition}; choose another name, or drop that index first"
                 )));
             }
         },
         StepClass::DropIndex { index, .. } if probe::exists(worker, index).await? => Left::Run(sql),
-        StepClass::DropIndex { .. } => Left::Nothing("it was not there".to_owned()),
+        StepClass::DropIndex { .. } => Left::Nothing("the index did not exist".to_owned()),
         StepClass::Reindex { relation } => match probe::leftovers(worker, relation).await? {
             broken if broken.is_empty() => Left::Run(sql),
             broken => Left::Remove(broken),
         },
         StepClass::Detach { parent, child } => match probe::attached(worker, parent, child).await? {
-            None => Left::Nothing("it was detached".to_owned()),
+            None => Left::Nothing("the partition was already detached".to_owned()),
             Some(false) => Left::Run(sql),
             Some(true) => Left::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE")),
         },
@@ -170,9 +170,9 @@ async fn out_of_place(worker: &Db, step: &RolloutStep) -> Result<Option<String>,
         StepClass::DropIndex {
             index,
             if_exists: false,
-        } if !probe::exists(worker, index).await? => Some(format!("there is no index {index}")),
+        } if !probe::exists(worker, index).await? => Some(format!("index {index} does not exist")),
         StepClass::Detach { parent, child } if probe::attached(worker, parent, child).await?.is_none() => {
-            Some(format!("{child} is no partition of {parent}"))
+            Some(format!("table {child} is not a partition of {parent}"))
         }
         _ => None,
     })
@@ -215,7 +215,7 @@ pub(super) async fn wind_up(job: &Job, worker: &Db, agent: &Db, step: &RolloutSt
     {
         job.tell(|live| {
             live.doing = "cleaning-up";
-            live.detail = format!("it can only be brought to its end: {sql}");
+            live.detail = format!("completing an operation that cannot be canceled: {sql}");
         });
         look::watched(agent, worker.pid, worker.run(&sql)).await.0?;
     }
@@ -302,7 +302,7 @@ async fn progress(job: &Job, agent: &Db, pid: i32) {
     }
     if !field(row, 4).is_empty() {
         detail.push_str(&format!(
-            ", {} transactions, now for {}",
+            ", {} transactions, currently waiting for {}",
             field(row, 1),
             field(row, 4)
         ));

@@ -12,7 +12,7 @@ use proto::rollout as wire;
 /// A class that this agent does not know, or a database without a name.
 pub(super) fn plan(plan: wire::Plan) -> Result<RolloutPlan, String> {
     if plan.database.is_empty() || plan.database.len() > 63 {
-        return Err("the database's name must be 1 to 63 bytes".to_owned());
+        return Err("database name must be 1 to 63 bytes long".to_owned());
     }
     let steps: Result<Vec<RolloutStep>, String> = plan.steps.into_iter().map(step).collect();
     let wanted = plan.limits.unwrap_or_default();
@@ -80,7 +80,7 @@ pub(super) fn step(step: wire::Step) -> Result<RolloutStep, String> {
             filter: class.filter,
         },
         "outside" => StepClass::Outside,
-        other => return Err(format!("this agent knows no steps of class {other:?}: update it")),
+        other => return Err(format!("unsupported step class {other:?}; update this agent")),
     };
     if step.sql.iter().all(|sql| sql.trim().is_empty()) {
         return Err("a step has no statement".to_owned());

@@ -104,7 +104,7 @@ async fn make(job: &Job, next: Move) -> Result<(), Stop> {
             let report = carry(job, step).await?;
             job.tell(|live| live.doing = "committing");
             ledger::confirm(&mut job.agent().await?, job, step).await?;
-            tracing::info!(rollout = %id, step, took_ms = report.took_ms, "a step of a rollout is done");
+            tracing::info!(rollout = %id, step, took_ms = report.took_ms, "rollout step completed");
             job.done(step, report).await
         }
         Move::Finish => {
@@ -121,7 +121,7 @@ async fn make(job: &Job, next: Move) -> Result<(), Stop> {
         Move::Undo(step) => cleanup::undo(job, step).await,
         Move::EndAbort => {
             let done = job.rollout.next();
-            let mut message = format!("aborted by an operator; {done} steps stay done");
+            let mut message = format!("aborted by an operator; {done} steps remain applied");
             if !job.rollout.left.is_empty() {
                 message.push_str("; ");
                 message.push_str(&job.rollout.left);
@@ -142,7 +142,7 @@ async fn carry(job: &Job, number: u32) -> Result<StepReport, Stop> {
         return Ok(StepReport {
             epoch: job.epoch,
             rows: entry.rows,
-            note: "found to be done".to_owned(),
+            note: "already completed".to_owned(),
             ..StepReport::default()
         });
     }
@@ -152,7 +152,7 @@ async fn carry(job: &Job, number: u32) -> Result<StepReport, Stop> {
         if kept < number {
             verified(job, kept, true).await?;
             return Err(Stop::Unclear(
-                "the parts of the statement before it are done again".to_owned(),
+                "repeating the earlier steps of this statement".to_owned(),
             ));
         }
     }
@@ -185,7 +185,7 @@ async fn settle(job: &Job, next: Move, stop: Stop) {
     };
     match (next, stop) {
         (Move::Carry(step), Stop::Refused(why) | Stop::InTheWay(why)) => {
-            tracing::warn!(rollout = %job.rollout.id, step, why, "a step of a rollout was refused");
+            tracing::warn!(rollout = %job.rollout.id, step, why, "rollout step failed");
             job.tell(|live| *live = Default::default());
             let failed = RolloutAct::Failed {
                 id: job.rollout.id.clone(),
@@ -195,12 +195,22 @@ async fn settle(job: &Job, next: Move, stop: Stop) {
                 begun: begun(job, step).await,
             };
             if let Err(error) = job.propose(failed).await {
-                tracing::info!(?error, "the cluster was not told of it yet");
+                tracing::info!(%error, "could not record the failure of the rollout step yet");
             }
         }
         (Move::Carry(_), Stop::Ordered) => job.tell(|live| *live = Default::default()),
         (next, stop) => {
-            tracing::info!(rollout = %job.rollout.id, ?next, ?stop, "a move of a rollout is made again");
+            let next = match next {
+                Move::Rest => "wait".to_owned(),
+                Move::Verify => "verify completed steps".to_owned(),
+                Move::Intend(step) => format!("start step {}", step + 1),
+                Move::Carry(step) => format!("run step {}", step + 1),
+                Move::Finish => "finish".to_owned(),
+                Move::CleanUp(step) => format!("clean up step {}", step + 1),
+                Move::Undo(step) => format!("revert step {}", step + 1),
+                Move::EndAbort => "finish aborting".to_owned(),
+            };
+            tracing::info!(rollout = %job.rollout.id, next, %stop, "retrying a rollout operation");
             let why = match stop {
                 Stop::Refused(why) | Stop::InTheWay(why) | Stop::Unclear(why) => why,
                 Stop::Ordered => String::new(),
@@ -217,14 +227,14 @@ async fn refused(job: &Job, step: u32, why: String) -> (Move, Stop) {
         Ok(None) => (Move::Carry(step), Stop::Refused(why)),
         Ok(Some(first)) => match verified(job, first, true).await {
             Ok(()) => {
-                let why = format!("{why}; nothing is left of the statement");
+                let why = format!("{why}; the statement was fully reverted");
                 (Move::Carry(first), Stop::Refused(why))
             }
             Err(stop) => (Move::Carry(step), Stop::Unclear(format!("{stop:?}"))),
         },
         Err(Stop::Refused(in_force)) => {
             let why = format!(
-                "{why}; what was done of the statement before stays in force, for it could not be taken back: {in_force}"
+                "{why}; earlier steps of the statement remain in effect because they could not be reverted: {in_force}"
             );
             (Move::Carry(step), Stop::Refused(why))
         }

@@ -38,7 +38,7 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
             .to_owned(),
             object: index.to_owned(),
             detail: format!(
-                "on {table}, {}: every write keeps it up and no query uses it",
+                "on {table}, {}: maintained on every write but not used by queries",
                 field(&row, 3)
             ),
             // An invalid index of a person's may be wanted: building it again makes it what it was meant to be.
@@ -66,7 +66,10 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
         found.push(Leftover {
             kind: "not-validated".to_owned(),
             object: format!("{name} on {on}"),
-            detail: format!("new rows are checked, old ones never were: {}", field(&row, 2)),
+            detail: format!(
+                "new rows are checked, but existing rows were never validated: {}",
+                field(&row, 2)
+            ),
             repair: format!("ALTER {kind} {on} VALIDATE CONSTRAINT {name}"),
             outcome: String::new(),
         });
@@ -93,10 +96,10 @@ async fn in_parts(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
             kind: "invalid-index".to_owned(),
             object: index.to_owned(),
             detail: match without {
-                "" => format!("on {table}: each partition has its part; attach one of them again, and it is valid"),
+                "" => format!("on {table}: every partition has its index; attach one of them again to make the parent index valid"),
                 _ => format!(
-                    "on {table}: it has no valid part of {without}: build one there CONCURRENTLY, then ALTER INDEX {index} ATTACH \
-                     PARTITION it"
+                    "on {table}: no valid index is attached for {without}; build one CONCURRENTLY, then run ALTER INDEX \
+                     {index} ATTACH PARTITION"
                 ),
             },
             repair: String::new(),
@@ -120,7 +123,7 @@ async fn pending(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
         Leftover {
             kind: "pending-detach".to_owned(),
             object: child.to_owned(),
-            detail: format!("half detached from {parent}: queries see it or not, as they began"),
+            detail: format!("detach from {parent} is pending: whether a query sees the partition depends on when it started"),
             repair: format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE"),
             outcome: String::new(),
         }
@@ -159,10 +162,10 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
             .to_owned(),
             object: format!("{trigger} on {table}"),
             detail: if off {
-                "it is off: what it kept true is not kept".to_owned()
+                "the trigger is disabled and no longer maintains or checks data".to_owned()
             } else {
                 format!(
-                    "named as tools for schema changes name theirs; it calls {}",
+                    "the name suggests a schema migration tool; the trigger calls {}",
                     field(&row, 3)
                 )
             },
@@ -179,8 +182,7 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
         found.push(Leftover {
             kind: "shadow-column".to_owned(),
             object: format!("{}.{}", field(&row, 0), field(&row, 1)),
-            detail: "named as tools for schema changes name theirs; nothing shows that it is still used"
-                .to_owned(),
+            detail: "the name suggests a schema migration tool; no sign of current use".to_owned(),
             repair: String::new(),
             outcome: String::new(),
         });
@@ -192,7 +194,7 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
 pub(super) async fn repair(worker: &Db, agent: &Db, found: &mut [Leftover]) -> Result<(), SqlError> {
     for leftover in found.iter_mut().filter(|leftover| !leftover.repair.is_empty()) {
         leftover.outcome = match mend(worker, agent, &leftover.object, &leftover.repair).await {
-            Ok(stall) => format!("repaired; others waited {stall} ms at most"),
+            Ok(stall) => format!("repaired; other sessions waited at most {stall} ms"),
             Err(error) if trouble(error.code.as_deref()) == Trouble::Lost => return Err(error),
             Err(error) => format!("not repaired: {}", error.message),
         };

@@ -17,15 +17,19 @@ const LEFT_OVER_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// Why a move did not come to its end.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Stop {
     /// The server refuses the step: an operator has to look.
+    #[error("{0}")]
     Refused(String),
     /// Others were in the way for as long as it may try: it can be tried again as it is.
+    #[error("{0}")]
     InTheWay(String),
     /// It is not known what became of it, or this node is no longer the one to do it: look again.
+    #[error("{0}")]
     Unclear(String),
     /// An operator pauses or aborts.
+    #[error("paused or aborted by an operator")]
     Ordered,
 }
 
@@ -56,7 +60,7 @@ impl Job {
     /// The step with that number.
     pub fn step(&self, number: u32) -> Result<&RolloutStep, Stop> {
         let step = self.rollout.plan.steps.get(number as usize);
-        step.ok_or_else(|| Stop::Unclear(format!("there is no step {number}")))
+        step.ok_or_else(|| Stop::Unclear(format!("step {number} does not exist")))
     }
 
     /// Whether to go on.
@@ -66,7 +70,7 @@ impl Job {
         match state.rollouts.current.as_ref().map(|rollout| rollout.phase) {
             Some(RolloutPhase::Running) => Ok(()),
             Some(_) => Err(Stop::Ordered),
-            None => Err(Stop::Unclear("the rollout is gone".to_owned())),
+            None => Err(Stop::Unclear("the rollout no longer exists".to_owned())),
         }
     }
 
@@ -96,7 +100,7 @@ impl Job {
             .is_some_and(|rollout| rollout.id == self.rollout.id);
         if !same || state.epoch != self.epoch || (self.room.writable)() != Some(self.epoch) {
             return Err(Stop::Unclear(
-                "this node does not hold the epoch any more".to_owned(),
+                "this node is no longer the writable primary of this epoch".to_owned(),
             ));
         }
         Ok(())
@@ -162,8 +166,8 @@ impl Job {
         while !agent.rows(left_over).await?.is_empty() {
             if begun.elapsed() > LEFT_OVER_WITHIN {
                 return Err(Stop::Unclear(
-                    "a session of an earlier attempt does not end: see pg_stat_activity, application_name \
-                     pgctl-rollout"
+                    "a session from an earlier attempt has not terminated; check pg_stat_activity for application_name \
+                     \"pgctl-rollout\""
                         .to_owned(),
                 ));
             }

@@ -49,17 +49,16 @@ pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), Stop> {
     {
         if let Some(publications) = agent.text(PUBLISHED).await? {
             return Err(Stop::Refused(format!(
-                "{publications} publishes all tables, so also pgctl.rollout_steps and pgctl.versions, which are to be made now, and a \
-                 subscriber stops at a table that it does not have: make them there and then here (docs/ddl.md, \"Published \
-                 databases\"), then `pgctl ddl resume`"
+                "cannot create tables pgctl.rollout_steps and pgctl.versions: {publications} publishes all tables, and \
+                 replication stops on a subscriber that lacks them; create them on the subscribers and then here (docs/ddl.md, \
+                 \"Published databases\"), then run `pgctl ddl resume`"
             )));
         }
         agent.rows(CREATE).await?;
     }
     if !agent.truth(SAFE).await? {
         return Err(Stop::Refused(
-            "the schema `pgctl` of this database belongs to a role that is no superuser; rename that schema"
-                .to_owned(),
+            "schema \"pgctl\" or one of its tables is not owned by a superuser; rename the schema".to_owned(),
         ));
     }
     if !agent.truth(&usable).await? {
@@ -172,7 +171,9 @@ pub(super) async fn confirm(agent: &mut Db, job: &Job, step: u32) -> Result<(), 
     );
     agent.take_notices();
     if agent.run(&touch).await?.is_empty() {
-        return Err(Stop::Unclear("the row of the step is not there".to_owned()));
+        return Err(Stop::Unclear(
+            "the step's row is missing from pgctl.rollout_steps".to_owned(),
+        ));
     }
     let warnings: Vec<String> = agent
         .take_notices()

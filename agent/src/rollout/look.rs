@@ -119,7 +119,7 @@ pub(super) async fn cancel(agent: &Db, other: &Other) -> Result<(), Stop> {
         who = other.who,
         age_ms = other.age_ms,
         how,
-        "a session in the way of a rollout is cancelled"
+        "canceling a session that blocks a rollout"
     );
     agent.rows(&format!("SELECT {how}({})", other.pid)).await?;
     Ok(())

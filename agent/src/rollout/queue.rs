@@ -47,7 +47,7 @@ impl<'a> Queue<'a> {
             };
             if self.begun.elapsed() > self.budget {
                 return Err(Stop::InTheWay(format!(
-                    "{} has been in the way for {} ms, and {} s are over: see pg_stat_activity, then `pgctl ddl resume`",
+                    "could not acquire locks: blocked by {} for {} ms, and the lock budget of {} s is used up; check pg_stat_activity, then run `pgctl ddl resume`",
                     oldest.who,
                     oldest.age_ms,
                     self.budget.as_secs()
@@ -64,7 +64,7 @@ impl<'a> Queue<'a> {
             self.job.tell(|live| {
                 live.doing = "waiting-for-lock";
                 live.detail = format!(
-                    "{} has held {} for {} ms",
+                    "{} has held a lock on {} for {} ms",
                     oldest.who, oldest.relation, oldest.age_ms
                 );
             });
@@ -76,15 +76,15 @@ impl<'a> Queue<'a> {
     pub async fn step_back(&self, tries: u32, why: &str) -> Result<(), Stop> {
         if self.begun.elapsed() > self.budget {
             return Err(Stop::InTheWay(format!(
-                "its locks were not to be had within {} s and {tries} tries ({why}): see who holds them in pg_stat_activity, then \
-                 `pgctl ddl resume`",
+                "could not acquire locks within {} s and {tries} attempts ({why}); find the blocking sessions in \
+                 pg_stat_activity, then run `pgctl ddl resume`",
                 self.budget.as_secs()
             )));
         }
         let pause = pause_ms(tries.saturating_sub(1), rand::random_range(0..1000));
         self.job.tell(|live| {
             live.doing = "waiting-for-lock";
-            live.detail = format!("{why}; again in {pause} ms");
+            live.detail = format!("{why}; retrying in {pause} ms");
         });
         tokio::time::sleep(Duration::from_millis(pause)).await;
         Ok(())

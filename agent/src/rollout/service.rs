@@ -35,8 +35,8 @@ impl RolloutService {
             refuse(
                 Code::Unavailable,
                 "witness",
-                "this node has no server to look at",
-                "ask another agent",
+                "this node is a witness and has no PostgreSQL server",
+                "Connect to the agent of a data node.",
             )
         })
     }
@@ -54,10 +54,10 @@ impl RolloutService {
             Code::FailedPrecondition,
             "no-rollout-role",
             format!(
-                "{} has no role in whose name a schema could be changed",
+                "node \"{}\" has no role configured for schema changes",
                 self.node_name()
             ),
-            "set rollout.role in node.toml on every node (docs/config.md), and restart the agents",
+            "Set rollout.role in node.toml on every node (docs/config.md), then restart the agents.",
         ))
     }
 
@@ -125,7 +125,7 @@ impl Wire for RolloutService {
                     Code::FailedPrecondition,
                     "no-trace",
                     why,
-                    "plan with --no-trace, which judges by the text and the catalogue",
+                    "Use --no-trace to plan from the SQL text and the system catalogs only.",
                 )
             })?;
         Ok(Response::new(wire::TraceReply {
@@ -171,7 +171,7 @@ impl Wire for RolloutService {
                 Code::FailedPrecondition,
                 "no-such-rollout",
                 "there is no rollout",
-                "begin one with `pgctl ddl apply`",
+                "Start a rollout with `pgctl ddl apply`.",
             ));
         };
         let act = match order.as_str() {
@@ -179,7 +179,7 @@ impl Wire for RolloutService {
             "resume" => RolloutAct::Resume { id: id.clone() },
             "abort" => RolloutAct::Abort { id: id.clone(), undo },
             other => {
-                let message = format!("{other:?} is no order: pause, resume and abort are");
+                let message = format!("unrecognized action {other:?}: expected pause, resume or abort");
                 return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
             }
         };
@@ -253,8 +253,8 @@ impl RolloutService {
             return Err(refuse(
                 Code::Unavailable,
                 "not-the-primary",
-                format!("{} is not the primary", self.node_name()),
-                "ask the primary's agent",
+                format!("node \"{}\" is not the primary", self.node_name()),
+                "Connect to the primary's agent.",
             ));
         }
         let busy = state
@@ -266,8 +266,12 @@ impl RolloutService {
             Some(rollout) => Err(refuse(
                 Code::FailedPrecondition,
                 "rollout-under-way",
-                format!("the rollout of {} is {}", rollout.plan.name, rollout.phase.name()),
-                "wait for it, or `pgctl ddl abort`: what looks left behind may be what it is building",
+                format!(
+                    "rollout \"{}\" has not finished (state: {})",
+                    rollout.plan.name,
+                    rollout.phase.name()
+                ),
+                "Wait for the rollout or run `pgctl ddl abort`. Objects that it is still building can look like leftovers.",
             )),
             None => Ok(()),
         }
@@ -280,7 +284,7 @@ fn of_sql(error: SqlError) -> Status {
             Code::FailedPrecondition,
             "no-such-database",
             error.message,
-            "name one with --database",
+            "Specify an existing database with --database.",
         ),
         Some(_) => refuse(
             Code::FailedPrecondition,
@@ -292,16 +296,19 @@ fn of_sql(error: SqlError) -> Status {
             Code::Unavailable,
             "no-server",
             error.message,
-            "see `pgctl list`; another agent may have a server that runs",
+            "Use `pgctl list` to find a node with a running server.",
         ),
     }
 }
 
 fn of_propose(error: ProposeError) -> Status {
     match error {
-        ProposeError::Rejected(Rejected::Conflict { id, message }) => {
-            refuse(Code::FailedPrecondition, &id, message, "see `pgctl ddl status`")
-        }
+        ProposeError::Rejected(Rejected::Conflict { id, message }) => refuse(
+            Code::FailedPrecondition,
+            &id,
+            message,
+            "Check `pgctl ddl status`.",
+        ),
         ProposeError::Rejected(rejected) => {
             refuse(Code::FailedPrecondition, "refused", rejected.to_string(), "")
         }
@@ -309,13 +316,13 @@ fn of_propose(error: ProposeError) -> Status {
             Code::Unknown,
             "outcome-unknown",
             error.to_string(),
-            "look with `pgctl ddl status`; the same request id may be sent again",
+            "Check `pgctl ddl status`. It is safe to retry with the same request ID.",
         ),
         ProposeError::NoLeader { .. } | ProposeError::Stopped { .. } => refuse(
             Code::Unavailable,
             "no-raft-leader",
             error.to_string(),
-            "a majority of the agents must run and reach each other: see `pgctl status` on each node",
+            "A majority of the agents must be running and able to reach each other. Check `pgctl status` on each node.",
         ),
     }
 }

@@ -37,7 +37,7 @@ impl Db {
             Ok(answer) => answer,
             Err(_) => Err(SqlError {
                 code: None,
-                message: format!("the server did not answer within {QUESTION_WITHIN:?}"),
+                message: format!("the server did not respond within {QUESTION_WITHIN:?}"),
             }),
         }
     }

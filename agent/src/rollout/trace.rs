@@ -109,9 +109,14 @@ async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> R
     }
     let loaded = tokio::time::timeout(LOAD_WITHIN, session.rows(&script)).await;
     loaded
-        .map_err(|_| format!("the schema was not loaded within {LOAD_WITHIN:?}"))?
+        .map_err(|_| format!("could not load the schema within {LOAD_WITHIN:?}"))?
         .map(drop)
-        .map_err(|error| format!("the schema does not load on an empty server: {}", error.message))
+        .map_err(|error| {
+            format!(
+                "could not load the schema into a temporary server: {}",
+                error.message
+            )
+        })
 }
 
 /// The roles that a dump names: `OWNER TO`, `GRANT ... TO`, `FOR ROLE`.
@@ -151,18 +156,18 @@ async fn one(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::Traced {
     let why = match &step.class {
         StepClass::Transaction | StepClass::Backfill { .. } => None,
         StepClass::CreateIndex { .. } => {
-            Some("CREATE INDEX CONCURRENTLY runs in no transaction, in which locks could be seen")
+            Some("CREATE INDEX CONCURRENTLY runs outside a transaction, so its locks cannot be traced")
         }
         StepClass::DropIndex { .. } => {
-            Some("DROP INDEX CONCURRENTLY runs in no transaction, in which locks could be seen")
+            Some("DROP INDEX CONCURRENTLY runs outside a transaction, so its locks cannot be traced")
         }
         StepClass::Reindex { .. } => {
-            Some("REINDEX CONCURRENTLY runs in no transaction, in which locks could be seen")
+            Some("REINDEX CONCURRENTLY runs outside a transaction, so its locks cannot be traced")
         }
         StepClass::Detach { .. } => {
-            Some("DETACH CONCURRENTLY runs in no transaction, in which locks could be seen")
+            Some("DETACH CONCURRENTLY runs outside a transaction, so its locks cannot be traced")
         }
-        StepClass::Outside => Some("it runs in no transaction, in which locks could be seen"),
+        StepClass::Outside => Some("the statement runs outside a transaction, so its locks cannot be traced"),
     };
     if let Some(why) = why {
         // It runs all the same: whether it can, and what those behind it find, is worth knowing.
@@ -258,7 +263,7 @@ async fn bounded(session: &dyn SqlSession, sql: &str) -> Result<SqlRows, SqlErro
         Ok(answer) => answer,
         Err(_) => Err(SqlError {
             code: None,
-            message: format!("it was not done on an empty schema within {STEP_WITHIN:?}"),
+            message: format!("the step timed out after {STEP_WITHIN:?} on an empty copy of the schema"),
         }),
     }
 }

@@ -28,7 +28,7 @@ impl Job<'_> {
                     }
                     tokio::select! {
                         done = self.make_a_copy(&successor) => done?,
-                        () = self.is_given_up() => return Err("it is given up".to_owned()),
+                        () = self.is_given_up() => return Err("the upgrade was aborted".to_owned()),
                     }
                 }
             }
@@ -39,12 +39,13 @@ impl Job<'_> {
         let told = |error: crate::postgres::PgError| error.to_string();
         self.server.begin_successor(successor).await.map_err(told)?;
         self.server.check_successor(successor).await.map_err(told)?;
-        self.note("the files are being copied", false, None).await;
+        self.note("copying the data files", false, None).await;
         self.server.copy_for(successor).await.map_err(told)?;
         let old = self.old()?;
         let databases = self.databases(&old).await?;
         let end = self.begin_replication(&old, &databases).await?;
-        self.note("the copy is being converted", false, None).await;
+        self.note("converting the copy with pg_upgrade", false, None)
+            .await;
         self.server.bring_copy_to(successor, end).await.map_err(told)?;
         self.server.convert_copy(successor).await.map_err(told)
     }
@@ -66,7 +67,7 @@ impl Job<'_> {
             // Something has to follow, or the copy would wait for it.
             link::text(
                 &session,
-                "write behind the copy",
+                "write WAL after the file copy",
                 "SELECT pg_logical_emit_message(true, 'pgctl', '')",
             )
             .await?;

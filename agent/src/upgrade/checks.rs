@@ -46,18 +46,18 @@ const CHECKS: &[Check] = &[
         place: Where::Cluster,
         verdict: Verdict::Block,
         sql: "SELECT 'wal_level = ' || setting FROM pg_settings WHERE name = 'wal_level' AND setting <> 'logical'",
-        next: "set wal_level = \"logical\" under [postgres.parameters] on every node, restart the agents, then: pgctl restart --pending",
+        next: "Set wal_level = \"logical\" under [postgres.parameters] on every node, restart the agents, then run `pgctl restart --pending`.",
     },
     Check {
         id: "room-for-slots",
-        title: "there are slots and walsenders for each database",
+        title: "there are enough replication slots and WAL senders for all databases",
         place: Where::Cluster,
         verdict: Verdict::Block,
         sql: "SELECT name || ' = ' || setting || ', ' || needed || ' are needed' FROM pg_settings, \
               (SELECT 2 + 3 * count(*) + (SELECT count(*) FROM pg_replication_slots) AS needed FROM pg_database \
                WHERE datallowconn AND NOT datistemplate) n \
               WHERE name IN ('max_replication_slots', 'max_wal_senders') AND setting::int < needed",
-        next: "raise them under [postgres.parameters] on every node; they take effect with a restart of the server",
+        next: "Increase these parameters under [postgres.parameters] on every node. The change requires a server restart.",
     },
     Check {
         id: "replica-identity",
@@ -71,17 +71,17 @@ const CHECKS: &[Check] = &[
               AND (c.relreplident = 'n' OR c.relreplident = 'd' AND NOT EXISTS \
                 (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND i.indimmediate)) \
               AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')",
-        next: "give the table a primary key; or ALTER TABLE ... REPLICA IDENTITY USING INDEX of a unique index without NULLs; or \
-               REPLICA IDENTITY FULL for a small table",
+        next: "Add a primary key, or run ALTER TABLE ... REPLICA IDENTITY USING INDEX with a unique index on NOT NULL columns. \
+            A small table can use REPLICA IDENTITY FULL.",
     },
     Check {
         id: "full-identity",
-        title: "no table is compared row by row",
+        title: "no large table uses REPLICA IDENTITY FULL",
         place: Where::Database,
         verdict: Verdict::Warn,
         sql: "SELECT c.oid::regclass::text || ': REPLICA IDENTITY FULL, ' || pg_size_pretty(pg_relation_size(c.oid)) \
               FROM pg_class c WHERE c.relkind = 'r' AND c.relreplident = 'f' AND pg_relation_size(c.oid) > 1048576",
-        next: "each update or delete reads the whole table on the other side, unless an index fits: a primary key is better",
+        next: "Add a primary key. Without a suitable index, each update or delete scans the whole table on the subscriber.",
     },
     Check {
         id: "large-objects",
@@ -89,7 +89,7 @@ const CHECKS: &[Check] = &[
         place: Where::Database,
         verdict: Verdict::Block,
         sql: "SELECT count(*) || ' large objects' FROM pg_largeobject_metadata HAVING count(*) > 0",
-        next: "logical replication does not carry them: keep their content in bytea columns, or let clients wait for pg_upgrade: --pg-upgrade",
+        next: "Logical replication does not copy large objects. Move their content to bytea columns, or use --pg-upgrade, which requires downtime.",
     },
     Check {
         id: "prepared-transactions",
@@ -97,7 +97,7 @@ const CHECKS: &[Check] = &[
         place: Where::Cluster,
         verdict: Verdict::Block,
         sql: "SELECT gid || ' in ' || database || ', since ' || date_trunc('second', prepared) FROM pg_prepared_xacts",
-        next: "COMMIT PREPARED or ROLLBACK PREPARED them: replication cannot begin before",
+        next: "Run COMMIT PREPARED or ROLLBACK PREPARED for each transaction. Replication cannot start until then.",
     },
     Check {
         id: "long-transactions",
@@ -106,7 +106,7 @@ const CHECKS: &[Check] = &[
         verdict: Verdict::Warn,
         sql: "SELECT 'pid ' || pid || ' of ' || coalesce(usename, '?') || ', for ' || date_trunc('second', now() - xact_start) \
               FROM pg_stat_activity WHERE backend_type = 'client backend' AND now() - xact_start > interval '15 s'",
-        next: "replication begins when every transaction that runs has ended",
+        next: "Replication starts only after all running transactions have ended.",
     },
     Check {
         id: "unlogged-tables",
@@ -114,7 +114,7 @@ const CHECKS: &[Check] = &[
         place: Where::Database,
         verdict: Verdict::Warn,
         sql: "SELECT oid::regclass::text FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u'",
-        next: "they are empty on the new side; ALTER TABLE ... SET LOGGED carries them over",
+        next: "Unlogged tables will be empty on the new cluster. To copy their rows, run ALTER TABLE ... SET LOGGED.",
     },
     Check {
         id: "materialized-views",
@@ -122,25 +122,25 @@ const CHECKS: &[Check] = &[
         place: Where::Database,
         verdict: Verdict::Warn,
         sql: "SELECT oid::regclass::text FROM pg_class WHERE relkind = 'm'",
-        next: "REFRESH MATERIALIZED VIEW them on the new side before the cutover",
+        next: "Run REFRESH MATERIALIZED VIEW on the new cluster before the cutover.",
     },
     Check {
         id: "tablespaces",
-        title: "all data are in the data directory",
+        title: "there are no tablespaces outside the data directory",
         place: Where::Cluster,
         verdict: Verdict::Warn,
         sql: "SELECT spcname || ': ' || pg_size_pretty(pg_tablespace_size(oid)) || ' in ' || pg_tablespace_location(oid) \
               FROM pg_tablespace WHERE pg_tablespace_location(oid) <> ''",
-        next: "on every data node as much must be free there once more: look with df, the agents do not",
+        next: "Use df on every data node to check that each tablespace has space for a second copy. The agents do not check this.",
     },
     Check {
         id: "other-slots",
-        title: "nobody else reads changes of rows",
+        title: "there are no other logical replication slots",
         place: Where::Cluster,
         verdict: Verdict::Warn,
-        sql: "SELECT slot_name || ' (' || plugin || ') of ' || database || CASE WHEN active THEN '' ELSE ', nobody is connected to it' END \
+        sql: "SELECT slot_name || ' (' || plugin || ') of ' || database || CASE WHEN active THEN '' ELSE ', inactive' END \
               FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name NOT LIKE 'upgrade_%'",
-        next: "readers go on with a slot of the same name, and `pgctl upgrade status` says from where. No cutover begins before each has read what was committed until then: drop slots that nobody needs. With --pg-upgrade make the slots anew",
+        next: "Consumers continue with a slot of the same name, at the position that `pgctl upgrade status` shows. A cutover cannot start until every consumer has caught up, so drop unused slots. With --pg-upgrade, recreate the slots.",
     },
     Check {
         id: "subscriptions",
@@ -149,7 +149,7 @@ const CHECKS: &[Check] = &[
         verdict: Verdict::Warn,
         sql: "SELECT subname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
               WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade'",
-        next: "they are not carried over: make them anew on the new side after the cutover",
+        next: "Subscriptions are not copied. Recreate them on the new cluster after the cutover.",
     },
     Check {
         id: "event-triggers",
@@ -157,34 +157,34 @@ const CHECKS: &[Check] = &[
         place: Where::Database,
         verdict: Verdict::Warn,
         sql: "SELECT evtname FROM pg_event_trigger WHERE evtname NOT LIKE 'pgctl_upgrade%'",
-        next: "they fire on the new side while the schema is made there: see that they can",
+        next: "Event triggers fire while the schema is created on the new cluster. Make sure that they can run there.",
     },
     Check {
         id: "extension-rows",
-        title: "what people have written into extensions' own tables can be carried over",
+        title: "user data in extension tables can be copied",
         place: Where::Database,
         verdict: Verdict::Warn,
         // As many as `extension_rows` carries, by the server's own estimate.
         sql: "SELECT c.oid::regclass || ' of ' || extname || ', ' || c.reltuples::bigint || ' rows' \
               FROM pg_extension, unnest(extconfig) AS id JOIN pg_class c ON c.oid = id WHERE c.relkind = 'r' AND c.reltuples > 10000",
-        next: "they are not on the new side: delete old ones, or copy them yourself after the cutover (pg_dump --data-only --table)",
+        next: "These rows will be missing on the new cluster. Delete old rows, or copy them manually after the cutover (pg_dump --data-only --table).",
     },
     Check {
         id: "new-partitions",
-        title: "no extension makes partitions",
+        title: "no extension creates partitions",
         place: Where::Database,
         verdict: Verdict::Warn,
         sql: "SELECT 'extension ' || extname FROM pg_extension WHERE extname IN ('pg_partman', 'pg_pathman')",
-        next: "it cannot make any until the upgrade is finished: have it make enough of them beforehand (premake)",
+        next: "The extension cannot create partitions until the upgrade is finished. Create enough partitions in advance (premake).",
     },
     Check {
         id: "jobs",
-        title: "jobs of pg_cron run on the side that serves",
+        title: "pg_cron jobs run only on the cluster that serves clients",
         place: Where::Cluster,
         verdict: Verdict::Warn,
         sql: "SELECT name || ' = ' || quote_literal(setting) FROM pg_settings \
               WHERE name = 'cron.use_background_workers' AND setting = 'on' OR name = 'cron.host' AND setting !~ '^[^/@]'",
-        next: "so they run on both sides; set cron.use_background_workers = off and cron.host to an address: then they are let in like clients",
+        next: "With these settings, jobs run on both clusters. Set cron.use_background_workers = off and set cron.host to a network address, so that jobs connect like other clients.",
     },
     Check {
         id: "triggers-on-replicas",
@@ -192,7 +192,7 @@ const CHECKS: &[Check] = &[
         place: Where::Database,
         verdict: Verdict::Warn,
         sql: "SELECT tgname || ' on ' || tgrelid::regclass FROM pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal",
-        next: "ENABLE ALWAYS and ENABLE REPLICA triggers fire on both sides: what they write is written twice",
+        next: "ENABLE ALWAYS and ENABLE REPLICA triggers fire on both clusters, so their writes are duplicated.",
     },
 ];
 
@@ -226,14 +226,14 @@ pub(super) async fn plan(
     let elsewhere: u64 = elsewhere
         .first()
         .and_then(|bytes| bytes.parse().ok())
-        .ok_or("the server did not say how large its tablespaces are")?;
+        .ok_or("could not read the size of the tablespaces")?;
     let in_data_dir = bytes.saturating_sub(elsewhere);
     all.push(told(
         "room",
-        "every data node has room for both clusters",
+        "every data node has disk space for both clusters",
         Verdict::Warn,
         room::look(state, view, in_data_dir, transfer),
-        "make room, or mount another volume where the new data directory will be; copying pauses before a disk is full",
+        "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.",
     ));
     let matters = |check: &&Check| transfer.is_none() || FOR_PG_UPGRADE.contains(&check.id);
     for check in CHECKS.iter().filter(matters) {
@@ -302,15 +302,15 @@ async fn versions(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
     let mut found = Vec::new();
     if to <= own {
         found.push(format!(
-            "the cluster runs version {own}, and {to} is no newer one"
+            "the cluster runs version {own}, and version {to} is not newer"
         ));
     } else if let Err(why) = programs_of(bin_dir, to).await {
         found.push(why);
     }
-    let next = "install the new version's server packages on every node, or name their folder with --bin-dir";
+    let next = "Install the new version's server packages on every node, or specify the directory of the binaries with --bin-dir.";
     told(
         "new-version",
-        "the new version's programs are there",
+        "the new PostgreSQL binaries are installed",
         Verdict::Block,
         found,
         next,
@@ -328,7 +328,7 @@ async fn extensions(
     let there = match server.extensions_of(programs).await {
         Ok(there) => there,
         Err(error) => {
-            let next = "see yourself that their packages are installed for the new version";
+            let next = "Check manually that the extension packages are installed for the new version.";
             return Ok(told(id, title, Verdict::Warn, vec![error.to_string()], next));
         }
     };
@@ -344,7 +344,7 @@ async fn extensions(
         found.extend(missing.map(|name| format!("{database}: {name}")));
     }
     let next = format!(
-        "install their packages for version {to} on every node; or DROP EXTENSION what is not needed"
+        "Install the extension packages for version {to} on every node, or remove unused extensions with DROP EXTENSION."
     );
     Ok(told(id, title, Verdict::Block, found, &next))
 }
@@ -352,10 +352,10 @@ async fn extensions(
 fn agents(state: &ClusterState) -> Found {
     let found =
         (state.level < UPGRADE_LEVEL).then(|| format!("the cluster is at feature level {}", state.level));
-    let next = "update the agents that `pgctl status` names";
+    let next = "Update the agents that `pgctl status` lists as outdated.";
     told(
         "agents",
-        "every agent knows upgrades",
+        "every agent supports major upgrades",
         Verdict::Block,
         found.into_iter().collect(),
         next,

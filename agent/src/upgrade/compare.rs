@@ -43,7 +43,7 @@ pub(super) async fn next(
     after_table: &str,
 ) -> Result<Option<CompareReply>, String> {
     let state = room.consensus.state();
-    let upgrade = state.upgrade.as_ref().ok_or("no upgrade is under way")?;
+    let upgrade = state.upgrade.as_ref().ok_or("no upgrade is in progress")?;
     let old = Primary::old(&state, upgrade)?;
     let new = Primary::new(room, &state, upgrade).await?;
     // From the side that serves to the one that follows.

@@ -18,8 +18,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// The same where nothing is to be done but to keep things as they are.
 const KEEP: Duration = Duration::from_secs(5);
 /// Rows could be copied anew, but that is what this way was chosen to avoid.
-pub(super) const LOST_ITS_SLOT: &str = "the old cluster has another primary, and the new one lacks what was written since: \
-    pgctl upgrade abort, and start again";
+pub(super) const LOST_ITS_SLOT: &str = "the old cluster changed its primary, and later writes are missing on the new cluster; \
+    run `pgctl upgrade abort` and start again";
 
 impl Upgrades {
     /// Carries an upgrade out, while this node is the one to do it, until `stop` says so.
@@ -125,7 +125,7 @@ impl Job<'_> {
         tracing::info!(
             phase = self.upgrade.phase.name(),
             why,
-            "the upgrade does not get on yet"
+            "could not advance the upgrade; retrying"
         );
         self.note(why, false, None).await;
     }
@@ -143,7 +143,7 @@ impl Job<'_> {
             pause_ms,
         };
         if let Err(error) = self.room.propose(None, act).await {
-            tracing::info!(%error, text, "the cluster was not told of it");
+            tracing::info!(%error, text, "could not record the upgrade's status message");
         }
     }
 
@@ -248,7 +248,7 @@ impl Job<'_> {
         if ready < tables {
             let trouble = match errors {
                 0 => String::new(),
-                errors => format!("; {errors} errors, which the log of the new cluster's primary tells"),
+                errors => format!("; {errors} errors, see the server log of the new cluster's primary"),
             };
             self.note(
                 &format!("{ready} of {tables} tables are copied{trouble}"),
@@ -278,7 +278,7 @@ impl Job<'_> {
             };
             if let Some(gap) = link.gap().await? {
                 if self.upgrade.copies_files {
-                    return Err(format!("{gap}: pgctl upgrade abort, and start again"));
+                    return Err(format!("{gap}; run `pgctl upgrade abort` and start again"));
                 }
                 return self.reach(UpgradePhase::Copying).await;
             }
@@ -308,8 +308,10 @@ impl Job<'_> {
             link::pause(&new.open(&database.name).await?).await?;
         }
         let text = match self.out_of_room() {
-            Some(full) => format!("paused, for {full}: make room and `pgctl upgrade resume`, or `abort`"),
-            None => "paused: the old cluster keeps its WAL until `pgctl upgrade resume`".to_owned(),
+            Some(full) => format!(
+                "paused because {full}; free disk space and run `pgctl upgrade resume`, or run `pgctl upgrade abort`"
+            ),
+            None => "paused: the old cluster retains WAL until you run `pgctl upgrade resume`".to_owned(),
         };
         self.note(&text, false, None).await;
         Ok(())
@@ -324,7 +326,7 @@ impl Job<'_> {
             .filter(|rollout| !rollout.phase.ended());
         if let Some(rollout) = busy {
             return Err(format!(
-                "the rollout of {} is not done: pgctl ddl status",
+                "rollout \"{}\" has not finished; see `pgctl ddl status`",
                 rollout.plan.name
             ));
         }
@@ -350,7 +352,7 @@ impl Job<'_> {
                     .await?
                     .or_else(|| diverged.then(|| link::Gap::PublisherLostCommits(database.name.clone())))
             {
-                let why = format!("there is no way back any more: {gap}; pgctl upgrade finish");
+                let why = format!("rollback is no longer possible: {gap}; run `pgctl upgrade finish`");
                 if ordered.is_some() {
                     self.note(&why, true, None).await;
                     return Ok(());
@@ -405,12 +407,8 @@ impl Job<'_> {
         self.reach(UpgradePhase::Finished).await?;
         if !left.is_empty() {
             let left = left.join("; ");
-            self.note(
-                &format!("extensions that keep their old version: {left}"),
-                false,
-                None,
-            )
-            .await;
+            self.note(&format!("could not update extensions: {left}"), false, None)
+                .await;
         }
         Ok(())
     }

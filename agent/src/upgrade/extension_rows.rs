@@ -11,7 +11,7 @@ use super::schema::OWN_SCHEMA;
 use crate::postgres::{Session, quote_name, sql_literal};
 use std::collections::BTreeMap;
 
-const DOING: &str = "read the rows of extensions";
+const DOING: &str = "read extension tables";
 /// Clients wait meanwhile.
 const MOST: u32 = 10_000;
 
@@ -86,9 +86,9 @@ impl ExtensionRows {
             found.carried.remove(&extension);
             // After that it tells the whole row.
             let why = why.split(';').next().unwrap_or_default();
-            found
-                .left
-                .push(format!("{extension} (its other version refuses them: {why})"));
+            found.left.push(format!(
+                "{extension} (the other version rejected the rows: {why})"
+            ));
         }
         Ok(found)
     }

@@ -43,7 +43,7 @@ impl Job<'_> {
         Ok(Successor {
             major: self.upgrade.to,
             programs: programs_of(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?,
-            data_dir: places.data_dir.ok_or("this node has no server")?,
+            data_dir: places.data_dir.ok_or("this node has no PostgreSQL server")?,
             state_dir: places.state_dir,
             // A copy is only there to be converted: its files need not be copied once more.
             transfer: self.upgrade.transfer.unwrap_or(Transfer::Link),
@@ -82,8 +82,8 @@ impl Job<'_> {
             if successor.transfer == Transfer::Swap {
                 let standbys = session.rows(IN_SYNC).await.map_err(|error| error.message)?;
                 if standbys.is_empty() {
-                    return Err("no standby is in sync, which would have the data if pg_upgrade failed while it moves files: pgctl list shows why; \
-                         or pgctl upgrade abort, and start with --pg-upgrade=link".to_owned());
+                    return Err("no standby is in sync to preserve the data if pg_upgrade fails while swapping files; check \
+                        `pgctl list`, or run `pgctl upgrade abort` and start again with --pg-upgrade=link".to_owned());
                 }
             }
             session.rows("CHECKPOINT").await.map_err(|error| error.message)
@@ -91,7 +91,8 @@ impl Job<'_> {
         match ready.await {
             Ok(_) => self.begin(UpgradePhase::Stopping).await.map(drop),
             Err(why) => {
-                self.note(&format!("nothing was begun: {why}"), true, None).await;
+                self.note(&format!("could not start the cutover: {why}"), true, None)
+                    .await;
                 Ok(())
             }
         }
@@ -107,15 +108,19 @@ impl Job<'_> {
                 converted.map_err(|error| error.to_string())
             }
             Progress::Nothing | Progress::InPlace => {
-                Err("this agent has ended while pg_upgrade was at work".to_owned())
+                Err("the agent exited while pg_upgrade was running".to_owned())
             }
         };
         let Err(why) = done else {
             return self.reach(UpgradePhase::Switched).await;
         };
-        tracing::warn!(why, "the old version goes on serving");
-        self.note(&format!("the old version serves again: {why}"), false, None)
-            .await;
+        tracing::warn!(why, "cutover failed; returning to the old version");
+        self.note(
+            &format!("cutover failed and was reverted to the old version: {why}"),
+            false,
+            None,
+        )
+        .await;
         let cleared = self.server.clear_successor(&successor).await;
         cleared.map_err(|error| error.to_string())?;
         self.reach(UpgradePhase::Building).await
@@ -131,7 +136,7 @@ impl Job<'_> {
             }
             Progress::InPlace => {}
             Progress::Nothing | Progress::Empty => {
-                return Err("the new version's data directory is gone from this node".to_owned());
+                return Err("the new version's data directory is missing on this node".to_owned());
             }
         }
         if successor.state_dir.join(DONE).exists() {
@@ -153,7 +158,9 @@ impl Job<'_> {
         {
             let finished = self.server.finish_successor(&successor, port).await;
             finished.map_err(|error| {
-                format!("the new version serves, and its statistics are not complete yet: {error}")
+                format!(
+                    "the new version is serving clients, but its planner statistics are incomplete: {error}"
+                )
             })?;
         }
         let noted = crate::durable::replace(&successor.state_dir.join(DONE), b"");

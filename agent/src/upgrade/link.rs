@@ -67,7 +67,7 @@ pub(super) async fn subscription(session: &Session, what: &str) -> Result<Option
         "SELECT {what} FROM pg_subscription WHERE subname = '{NAME}' \
          AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"
     );
-    text(session, "look at the subscription", &sql).await
+    text(session, "check the subscription", &sql).await
 }
 
 /// The tables that are replicated: all that have a WAL and are not an extension's or the agents'.
@@ -86,7 +86,7 @@ pub(super) async fn publish(session: &Session) -> Result<(), String> {
         return Ok(());
     }
     let tables = text(session, doing, TABLES).await?;
-    let tables = tables.ok_or("there is no table, not even the upgrade's own")?;
+    let tables = tables.ok_or("found no table to publish, not even \"pgctl_upgrade.mark\"")?;
     run(
         session,
         doing,
@@ -110,7 +110,7 @@ impl Link<'_> {
     /// Makes the subscription, if it is not there, and lets it run.
     pub async fn subscribe(&self, begins: Begins) -> Result<(), String> {
         let copy = begins == Begins::WithACopy;
-        let doing = "subscribe to the other side";
+        let doing = "subscribe to the other cluster";
         let to = self.to.open(&self.database.name).await?;
         match subscription(&to, "subenabled").await?.as_deref() {
             Some("t") => return Ok(()),
@@ -155,7 +155,7 @@ impl Link<'_> {
     /// A standby of the publisher copies the slot only now and then. If it takes over, its copy may begin before clients changed sides, and
     /// would send back what came from here. So the subscriber keeps the place itself.
     async fn enable(&self, to: &Session, begins: Begins) -> Result<(), String> {
-        let doing = "let a subscription run";
+        let doing = "enable the subscription";
         if begins == Begins::AtATurnover {
             let from = self.from.open(&self.database.name).await?;
             let begin = format!(
@@ -198,7 +198,7 @@ impl Link<'_> {
             "SELECT 1 FROM pg_replication_slots WHERE slot_name = '{}' AND wal_status IS DISTINCT FROM 'lost'",
             slot_name(self.database)
         );
-        Ok(text(&from, "look for a slot", &sql).await?.is_some())
+        Ok(text(&from, "check the replication slot", &sql).await?.is_some())
     }
 
     pub async fn copied(&self) -> Result<Copied, String> {
@@ -209,14 +209,16 @@ impl Link<'_> {
         let sql = format!(
             "SELECT count(*), count(*) FILTER (WHERE srsubstate = 'r'), ({errors}) FROM pg_subscription_rel"
         );
-        let rows = to.rows("look at the copy", &sql, WITHIN).await;
+        let rows = to
+            .rows("check the progress of the initial copy", &sql, WITHIN)
+            .await;
         let rows = rows.map_err(|error| error.to_string())?;
         let number = |column: usize| {
             let text = rows.first()?.get(column)?.as_deref()?;
             text.parse::<u64>().ok()
         };
         let (Some(tables), Some(ready), Some(errors)) = (number(0), number(1), number(2)) else {
-            return Err("the new cluster did not say how far the copy is".to_owned());
+            return Err("could not read the progress of the initial copy from the new cluster".to_owned());
         };
         Ok(Copied {
             tables,
@@ -228,7 +230,7 @@ impl Link<'_> {
 
 /// Lets a subscription rest, if there is one. Whoever copies a table would go on to its end: he is ended, and gives the room back.
 pub(super) async fn pause(to: &Session) -> Result<(), String> {
-    let doing = "pause a subscription";
+    let doing = "disable the subscription";
     match subscription(to, "subenabled").await?.as_deref() {
         Some("t") => run(to, doing, &format!("ALTER SUBSCRIPTION {NAME} DISABLE")).await?,
         Some(_) => {}
@@ -251,12 +253,12 @@ pub(super) async fn keeps_slots(session: &Session) -> Result<bool, String> {
         "SELECT current_setting('server_version_num')::int >= {}",
         KEEPS_SLOTS * 10_000
     );
-    let answer = text(session, "ask for the server's version", &sql).await?;
+    let answer = text(session, "read the server version", &sql).await?;
     Ok(answer.as_deref() == Some("t"))
 }
 
 pub(super) async fn unsubscribe(to: &Session) -> Result<(), String> {
-    let doing = "end a subscription";
+    let doing = "drop the subscription";
     if subscription(to, "subname").await?.is_none() {
         return Ok(());
     }
@@ -272,7 +274,7 @@ pub(super) async fn unsubscribe(to: &Session) -> Result<(), String> {
 
 /// Drops the slot of a database, whoever still reads from it, and those that its first copy has left.
 pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<(), String> {
-    let doing = "drop a slot of the upgrade";
+    let doing = "drop the upgrade's replication slot";
     let other_side = format!("SELECT to_regclass('{OWN_SCHEMA}.other_side')");
     let of_copies = match text(session, doing, &other_side).await? {
         Some(_) => format!(
@@ -289,7 +291,7 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
     while text(session, doing, &free).await?.is_some() {
         if begun.elapsed() > WITHIN {
             return Err(format!(
-                "somebody goes on reading from the slot {}",
+                "could not drop replication slot \"{}\": the slot is still active",
                 slot_name(database)
             ));
         }
@@ -306,7 +308,7 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
 /// During a cutover the subscription commits without waiting for disks and standbys; one worker that waited for each of its clients' transactions
 /// would not keep up with them. So this waits once for all of them, before clients are told that their rows are on this side.
 pub(super) async fn begin_here(session: &Session, database: &Database) -> Result<(), String> {
-    let doing = "have what came over made safe";
+    let doing = "make the replicated changes durable";
     run(session, doing, "SET synchronous_commit = on").await?;
     run(
         session,
@@ -318,7 +320,7 @@ pub(super) async fn begin_here(session: &Session, database: &Database) -> Result
         "SELECT pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())",
         slot_name(database)
     );
-    run(session, "begin the way back", &sql).await
+    run(session, "start reverse replication", &sql).await
 }
 
 /// A slot from now on, until this primary is another one; gives its place in the WAL. It waits for transactions that run.
@@ -329,7 +331,12 @@ pub(super) async fn make_first_slot(session: &Session, database: &Database) -> R
     );
     let made = asked(session, &sql).await?;
     let lsn = made.first().and_then(|row| row.first()?.as_deref()?.parse().ok());
-    lsn.ok_or_else(|| format!("the slot of {} has no place", database.name))
+    lsn.ok_or_else(|| {
+        format!(
+            "the replication slot for database \"{}\" has no position",
+            database.name
+        )
+    })
 }
 
 /// Has nothing sent that was committed before `end`.
@@ -352,5 +359,5 @@ pub(super) async fn make_slot(session: &Session, database: &Database) -> Result<
         "SELECT pg_create_logical_replication_slot('{}', 'pgoutput'{kept})",
         slot_name(database)
     );
-    run(session, "make the slot of the way back", &sql).await
+    run(session, "create the slot for reverse replication", &sql).await
 }

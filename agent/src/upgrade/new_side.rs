@@ -70,7 +70,7 @@ impl Upgrades {
                 return end(agent).await;
             };
             if let Err(why) = &done {
-                tracing::warn!(why, "the new cluster's agent on this node");
+                tracing::warn!(why, "could not manage the new cluster's agent on this node");
             }
             let calm = done == Ok(true);
             let go_on = tokio::select! {
@@ -222,7 +222,7 @@ impl Upgrades {
             }
         };
         if let Err(why) = done.await {
-            tracing::warn!(why, "the upgrade's role on the new server");
+            tracing::warn!(why, "could not configure the upgrade's role on the new server");
         }
     }
 
@@ -268,7 +268,7 @@ impl Upgrades {
             remove(&places.state_dir).await?;
             tracing::info!(
                 version = to,
-                "nothing is left here of the upgrade that was given up"
+                "removed the files of the aborted upgrade from this node"
             );
         }
         Ok(clean)
@@ -300,7 +300,7 @@ fn write(folder: &Path, id: &str, text: &str) -> io::Result<()> {
         Ok(known) if known == id => {}
         Ok(_) => {
             return Err(io::Error::other(
-                "an earlier upgrade's state is still there: this agent removes it when it sees that it was given up",
+                "the state of an earlier upgrade still exists; the agent removes it after learning that the upgrade was aborted",
             ));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => durable::replace(&mark, id.as_bytes())?,

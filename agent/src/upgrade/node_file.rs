@@ -164,7 +164,7 @@ pub(super) fn further(address: &str, offset: u16) -> Result<String, String> {
         Some(HostPort { port, ..address }.to_string())
     });
     moved.ok_or_else(|| {
-        format!("{address} has no port that is higher by {offset}: choose another --port-offset")
+        format!("cannot add {offset} to the port of address \"{address}\"; choose another --port-offset")
     })
 }
 

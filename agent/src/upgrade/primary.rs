@@ -43,7 +43,7 @@ impl Primary {
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
         let holder = holder.ok_or("this cluster has no primary")?;
         let address =
-            |text: &str| HostPort::parse(text).ok_or_else(|| format!("{text} is no address of a server"));
+            |text: &str| HostPort::parse(text).ok_or_else(|| format!("invalid server address \"{text}\""));
         let servers = state
             .data_members()
             .filter_map(|(_, member)| address(&member.postgres).ok());
@@ -66,8 +66,12 @@ impl Primary {
             .ok_or("the new cluster has no primary yet")?;
         let address = HostPort::parse(&holder.postgres);
         Ok(Primary {
-            address: address
-                .ok_or_else(|| format!("{} has told no address of its new server", holder.name))?,
+            address: address.ok_or_else(|| {
+                format!(
+                    "node \"{}\" has not reported the address of its new server",
+                    holder.name
+                )
+            })?,
             agent: holder.peer.clone(),
             promotions: cluster.history.iter().map(Promotion::from).collect(),
             upgrade_started: upgrade.since,
@@ -166,7 +170,7 @@ pub(super) async fn new_cluster(
         match tokio::time::timeout(CONNECT, client.get_cluster(GetClusterRequest {})).await {
             Ok(Ok(cluster)) => Ok(cluster.into_inner()),
             Ok(Err(status)) => Err(format!("{agent}: {}", status.message())),
-            Err(_) => Err(format!("{agent} does not answer")),
+            Err(_) => Err(format!("agent {agent} did not respond")),
         }
     });
     let answers: Vec<Result<Cluster, String>> = join_all(asked).await;
@@ -178,7 +182,10 @@ pub(super) async fn new_cluster(
         return Ok(cluster.clone());
     }
     let why: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
-    Err(format!("no agent of the new cluster answers: {}", why.join("; ")))
+    Err(format!(
+        "no agent of the new cluster responded: {}",
+        why.join("; ")
+    ))
 }
 
 pub(super) async fn connect(room: &Upgrades, agent: &str) -> Result<Channel, String> {
@@ -187,6 +194,6 @@ pub(super) async fn connect(room: &Upgrades, agent: &str) -> Result<Channel, Str
     let connecting = room.connector.connect(&endpoint);
     match tokio::time::timeout(CONNECT, connecting).await {
         Ok(connected) => connected.map_err(|error| format!("{agent}: {error}")),
-        Err(_) => Err(format!("{agent} cannot be reached")),
+        Err(_) => Err(format!("could not connect to agent {agent}")),
     }
 }

@@ -83,7 +83,7 @@ async fn slots(session: &Session) -> Result<Vec<Slot>, String> {
             plugin: plugin.clone(),
             read: active == "true",
         }),
-        _ => Err("the server did not say which slots changes are read from".to_owned()),
+        _ => Err("could not list the logical replication slots".to_owned()),
     });
     slots.collect()
 }
@@ -94,7 +94,7 @@ async fn begins(session: &Session, slot: &str) -> Result<Option<String>, String>
         "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = {} AND wal_status <> 'lost'",
         sql_literal(slot)
     );
-    text(session, "look for the slot of a reader of changes", &sql).await
+    text(session, "check a consumer's logical replication slot", &sql).await
 }
 
 /// Makes a slot that ends with its session; gives its name.
@@ -103,30 +103,35 @@ async fn temporary(session: &Session, number: usize, like: &Slot) -> Result<Stri
         "SELECT slot_name FROM pg_create_logical_replication_slot('{UPGRADE_SLOTS}reader_{number}_' || pg_backend_pid(), {}, true)",
         sql_literal(&like.plugin)
     );
-    let made = text(session, "make a slot for a reader of changes", &sql).await?;
-    made.ok_or_else(|| format!("the slot for whoever reads from {} has no name", like.name))
+    let made = text(session, "create a logical replication slot for a consumer", &sql).await?;
+    made.ok_or_else(|| {
+        format!(
+            "could not create the replacement for replication slot \"{}\": the server returned no name",
+            like.name
+        )
+    })
 }
 
 /// Waits until all of them have confirmed everything up to now.
 async fn have_read(pair: &Pair, readers: &[(String, Slot)]) -> Result<(), String> {
     let now = text(
         &pair.from,
-        "look where the WAL ends",
+        "read the current WAL position",
         "SELECT pg_current_wal_lsn()",
     )
     .await?;
-    let now = now.ok_or("the server did not say where its WAL ends")?;
+    let now = now.ok_or("could not read the current WAL position")?;
     let names: Vec<String> = readers.iter().map(|(_, slot)| sql_literal(&slot.name)).collect();
     let behind = format!(
         "SELECT slot_name FROM pg_replication_slots WHERE slot_name IN ({}) AND confirmed_flush_lsn < '{now}' LIMIT 1",
         names.join(", ")
     );
     let begun = Instant::now();
-    while let Some(slot) = text(&pair.from, "wait for a reader of changes", &behind).await? {
+    while let Some(slot) = text(&pair.from, "wait for a logical replication consumer", &behind).await? {
         if begun.elapsed() > CATCH_UP {
             return Err(format!(
-                "whoever reads changes from the slot {slot} of {} has not confirmed within {} s what was committed before, and would miss \
-                 it on the other side: have him catch up, and try again. If nobody needs that slot any more: SELECT \
+                "the consumer of replication slot \"{slot}\" in database \"{}\" did not catch up within {} s and would miss \
+                 changes on the other cluster; retry when it has caught up, or drop the slot if it is unused: SELECT \
                  pg_drop_replication_slot({})",
                 pair.database.name,
                 CATCH_UP.as_secs(),
@@ -149,10 +154,16 @@ async fn keep(session: &Session, temporary: &str, slot: String) -> Result<Reader
         "SELECT lsn FROM pg_copy_logical_replication_slot('{temporary}', {}, false)",
         sql_literal(&slot)
     );
-    let begins = text(session, "keep a slot for a reader of changes", &sql).await?;
+    let begins = text(
+        session,
+        "make a consumer's logical replication slot permanent",
+        &sql,
+    )
+    .await?;
     drop_slot(session, temporary).await?;
     Ok(Reader {
-        begins: begins.ok_or_else(|| format!("the slot {slot} has no place on the other side"))?,
+        begins: begins
+            .ok_or_else(|| format!("replication slot \"{slot}\" has no position on the other cluster"))?,
         slot,
         since,
     })
@@ -164,7 +175,7 @@ pub(super) async fn drop_slot(session: &Session, slot: &str) -> Result<(), Strin
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = {}",
         sql_literal(slot)
     );
-    text(session, "drop the slot of a reader of changes", &sql)
+    text(session, "drop a consumer's logical replication slot", &sql)
         .await
         .map(drop)
 }

@@ -40,7 +40,7 @@ pub(super) fn look(
 fn judge(rooms: impl Iterator<Item = Room>) -> Vec<String> {
     let lacks = |Room { node, needed, disk }: Room| {
         let Some((disk, free)) = disk.as_ref().and_then(|disk| Some((disk, disk.free_bytes?))) else {
-            return Some(format!("{node}: not known"));
+            return Some(format!("{node}: free space unknown"));
         };
         let needed = needed.saturating_add(disk.full_below(MARGIN));
         (free < needed).then(|| {
@@ -100,6 +100,6 @@ mod tests {
             judged(Some(49_900_000_000)),
             ["n1: 49.9 GB free of 100.0 GB, 50.0 GB needed"]
         );
-        assert_eq!(judged(None), ["n1: not known"]);
+        assert_eq!(judged(None), ["n1: free space unknown"]);
     }
 }

@@ -2,6 +2,7 @@
 
 use super::primary::{Primary, asked};
 use crate::postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal};
+use agent_core::units::Span;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -131,7 +132,9 @@ impl Programs<'_> {
                 .is_some_and(|(_, said)| !THERE_ALREADY.iter().any(|code| said.starts_with(code)))
         });
         match trouble {
-            Some(line) => Err(format!("the new cluster refuses a role or tablespace: {line}")),
+            Some(line) => Err(format!(
+                "could not create a role or tablespace on the new cluster: {line}"
+            )),
             None => Ok(()),
         }
     }
@@ -144,7 +147,7 @@ impl Programs<'_> {
         database: &Database,
     ) -> Result<(), String> {
         let at_home = new.open("postgres").await?;
-        let doing = "look for a database of the new cluster";
+        let doing = "check for a database on the new cluster";
         let name = sql_literal(&database.name);
         let there = format!("SELECT 1 FROM pg_database WHERE datname = {name}");
         let there = at_home
@@ -171,7 +174,8 @@ impl Programs<'_> {
             &exclude,
         ];
         let dump = self.run("pg_dump", &arguments, old, &database.name, None).await?;
-        let (create, schema) = split_at_connect(&dump.stdout).ok_or("pg_dump gave no \\connect")?;
+        let (create, schema) =
+            split_at_connect(&dump.stdout).ok_or("the output of pg_dump contains no \\connect command")?;
         if there.is_none() {
             self.run(
                 "psql",
@@ -234,19 +238,19 @@ impl Programs<'_> {
         let ended = async { tokio::join!(write, child.wait_with_output()).1 };
         let done = tokio::time::timeout(PROGRAM_WITHIN, ended)
             .await
-            .map_err(|_| format!("{program} was not done within {PROGRAM_WITHIN:?}"))?
+            .map_err(|_| format!("{program} timed out after {}", Span(PROGRAM_WITHIN)))?
             .map_err(|error| format!("{program}: {error}"))?;
         let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
         if !done.status.success() {
             return Err(format!(
-                "{program} for {database}: {}: {}",
+                "{program} failed for database \"{database}\": {}: {}",
                 done.status,
                 stderr.trim()
             ));
         }
         let stdout = String::from_utf8(done.stdout);
         Ok(Said {
-            stdout: stdout.map_err(|error| format!("what {program} wrote is not UTF-8: {error}"))?,
+            stdout: stdout.map_err(|error| format!("the output of {program} is not UTF-8: {error}"))?,
             stderr,
         })
     }

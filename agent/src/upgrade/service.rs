@@ -56,9 +56,9 @@ impl UpgradeService {
             Code::FailedPrecondition,
             "not-understood-by-all",
             format!(
-                "the cluster is at feature level {level} of {FEATURE_LEVEL}, and upgrades need {UPGRADE_LEVEL}"
+                "major upgrades require feature level {UPGRADE_LEVEL}, but the cluster is at level {level} of {FEATURE_LEVEL}"
             ),
-            "update the agents that `pgctl status` names; a new cluster reaches its level within seconds",
+            "Update the agents that `pgctl status` lists as outdated. If the cluster was just created, retry in a few seconds.",
         ))
     }
 
@@ -126,8 +126,8 @@ impl Wire for UpgradeService {
             refuse(
                 Code::Unavailable,
                 "witness",
-                "this node has no server to look at",
-                "ask another agent",
+                "this node is a witness and has no PostgreSQL server",
+                "Connect to the agent of a data node.",
             )
         })?;
         let state = self.room.consensus.state();
@@ -147,7 +147,7 @@ impl Wire for UpgradeService {
                 Code::Unavailable,
                 "no-server",
                 why,
-                "see `pgctl list`; another agent may have a server that runs",
+                "Use `pgctl list` to find a node with a running server.",
             )
         })?;
         Ok(Response::new(wire::PlanReply {
@@ -177,18 +177,16 @@ impl Wire for UpgradeService {
         if name.len() > NAME_MAX {
             return bad(
                 "name-too-long",
-                format!(
-                    "the new cluster would be called {name}, and a name has {NAME_MAX} characters at most"
-                ),
-                "rename the cluster first",
+                format!("the new cluster's name \"{name}\" would exceed {NAME_MAX} characters"),
+                "Rename the cluster first.",
             );
         }
         let offset = u16::try_from(port_offset).ok().filter(|offset| *offset > 0);
         let Some(port_offset) = offset else {
             return bad(
                 "bad-port-offset",
-                format!("{port_offset} is no difference between two ports"),
-                "give --port-offset a number from 1 on",
+                format!("invalid port offset: {port_offset}"),
+                "Specify a --port-offset of at least 1 that results in valid ports.",
             );
         };
         for member in state.members.values() {
@@ -196,7 +194,7 @@ impl Wire for UpgradeService {
                 if !address.is_empty()
                     && let Err(why) = further(address, port_offset)
                 {
-                    return bad("bad-port-offset", why, "give --port-offset another number");
+                    return bad("bad-port-offset", why, "Specify a different --port-offset.");
                 }
             }
         }
@@ -237,7 +235,7 @@ impl Wire for UpgradeService {
                 Code::Unavailable,
                 "not-comparable",
                 why,
-                "both clusters need a primary: see `pgctl upgrade status`",
+                "Both clusters need a primary. Check `pgctl upgrade status`.",
             )
         })?;
         Ok(Response::new(compared.unwrap_or_default()))
@@ -259,8 +257,9 @@ impl Wire for UpgradeService {
             "pause" => UpgradeOrder::Pause,
             "resume" => UpgradeOrder::Resume,
             other => {
-                let message =
-                    format!("{other:?} is no order: cutover, rollback, abort, finish, pause and resume are");
+                let message = format!(
+                    "unrecognized action {other:?}: expected cutover, rollback, abort, finish, pause or resume"
+                );
                 return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
             }
         };
@@ -273,8 +272,8 @@ impl Wire for UpgradeService {
             return Err(refuse(
                 Code::FailedPrecondition,
                 "loses-data",
-                "what was written on the new version since the cutover would be lost: nothing replicates it after pg_upgrade".to_owned(),
-                "pgctl upgrade rollback --accept-data-loss, if the old version has to serve all the same",
+                "rollback would lose all writes since the cutover: there is no reverse replication after pg_upgrade".to_owned(),
+                "To return to the old version anyway, run `pgctl upgrade rollback --accept-data-loss`.",
             ));
         }
         self.propose(request.clone(), UpgradeAct::Order { order }).await?;
@@ -292,17 +291,17 @@ fn transfer(name: &str, to: u32, state: &ClusterState) -> Result<Option<Transfer
     match known.into_iter().find(|transfer| transfer.name() == name) {
         None if !name.is_empty() => bad(
             format!(
-                "{name:?} is no way in which pg_upgrade makes the new data: link, clone, copy and swap are"
+                "unrecognized pg_upgrade transfer mode {name:?}: expected link, clone, copy or swap"
             ),
             "",
         ),
         Some(Transfer::Swap) if to < SWAPS_FROM => bad(
-            format!("pg_upgrade can swap files from version {SWAPS_FROM} on"),
-            "take --pg-upgrade=link",
+            format!("pg_upgrade --swap requires PostgreSQL {SWAPS_FROM} or later"),
+            "Use --pg-upgrade=link.",
         ),
         Some(Transfer::Swap) if state.data_members().count() < 2 => bad(
-            "if pg_upgrade failed while it swaps files, nobody would have the old version's data".to_owned(),
-            "take --pg-upgrade=link, or add a node",
+            "cannot use swap mode without a standby: a pg_upgrade failure would leave no copy of the old data".to_owned(),
+            "Use --pg-upgrade=link, or add a data node.",
         ),
         found => Ok(found),
     }
@@ -327,10 +326,10 @@ impl Clients for UpgradeService {
                 Code::Unavailable,
                 "not-the-primary",
                 format!(
-                    "{} is not the primary",
+                    "node \"{}\" is not the primary",
                     state.name_of(self.room.consensus.node_id())
                 ),
-                "ask the primary's agent",
+                "Connect to the primary's agent.",
             ));
         };
         let refuses = !refused.is_empty();
@@ -355,8 +354,8 @@ impl Clients for UpgradeService {
             Err(_) => Err(refuse(
                 Code::Unavailable,
                 "not-in-force-yet",
-                "the server has not taken the new access rules yet",
-                "ask again",
+                "the server has not loaded the new pg_hba.conf entries yet",
+                "Retry the request.",
             )),
         }
     }
@@ -377,16 +376,16 @@ pub(super) async fn tell_new_side(line: &Channel, new: &Primary, wanted: Admissi
     match tokio::time::timeout(IN_FORCE_WITHIN, client.admit(request)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => Err(format!(
-            "the new cluster's agent {}: {}",
+            "request to the new cluster's agent {} failed: {}",
             new.agent,
             status.message()
         )),
-        Err(_) => Err(format!("the new cluster's agent {} does not answer", new.agent)),
+        Err(_) => Err(format!("the new cluster's agent {} did not respond", new.agent)),
     }
 }
 
 fn of_propose(error: ProposeError) -> Status {
-    const LOOK: &str = "see `pgctl upgrade status`";
+    const LOOK: &str = "Check `pgctl upgrade status`.";
     match error {
         ProposeError::Rejected(Rejected::Conflict { id, message }) => {
             refuse(Code::FailedPrecondition, &id, message, LOOK)
@@ -399,7 +398,7 @@ fn of_propose(error: ProposeError) -> Status {
             Code::Unavailable,
             "no-raft-leader",
             error.to_string(),
-            "a majority of the agents must run and reach each other: see `pgctl status` on each node",
+            "A majority of the agents must be running and able to reach each other. Check `pgctl status` on each node.",
         ),
     }
 }

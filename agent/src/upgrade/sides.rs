@@ -5,6 +5,7 @@ use super::primary::{connect, new_cluster};
 use super::service::tell_new_side;
 use super::turnover::{self, Ready};
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
+use agent_core::units::Span;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,7 +28,8 @@ impl Job<'_> {
         let (ready, line) = match ready.await {
             Ok(ready) => ready,
             Err(why) => {
-                self.note(&format!("nothing was begun: {why}"), true, None).await;
+                self.note(&format!("could not start the cutover: {why}"), true, None)
+                    .await;
                 return Ok(());
             }
         };
@@ -39,7 +41,7 @@ impl Job<'_> {
             while self.server.lets_clients_in() != Some(false) {
                 tokio::time::sleep(POLL).await;
             }
-            tracing::info!(after = ?begun.elapsed(), "no client is left");
+            tracing::info!(after = %Span(begun.elapsed()), "all client sessions have ended");
             crate::failpoint::reach("cutover-clients-closed");
             turnover::turn_over(&ready.pairs).await
         };
@@ -71,7 +73,8 @@ impl Job<'_> {
         let ready = match turnover::prepare(&new, &old, &databases).await {
             Ok(ready) => ready,
             Err(why) => {
-                self.note(&format!("nothing was begun: {why}"), true, None).await;
+                self.note(&format!("could not start the rollback: {why}"), true, None)
+                    .await;
                 return Ok(());
             }
         };
@@ -119,7 +122,7 @@ impl Job<'_> {
         if let Some(poolers) = &poolers
             && let Err(why) = poolers.pause().await
         {
-            let why = format!("nothing was begun: clients of a pooler could not be made to wait: {why}");
+            let why = format!("clients were not switched: could not pause a connection pooler: {why}");
             self.note(&why, true, None).await;
             return Ok(None);
         }
@@ -143,12 +146,12 @@ impl Job<'_> {
         let left = CUTOVER_WITHIN.saturating_sub(begun.elapsed());
         let outcome = match tokio::time::timeout(left, work).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(format!("it was not done within {CUTOVER_WITHIN:?}")),
+            Err(_) => Err(format!("the operation was not done within {CUTOVER_WITHIN:?}")),
         };
         let why = match outcome {
             Ok(()) => match self.reach_from(turn, done).await {
                 Ok(()) => {
-                    tracing::info!(after = ?begun.elapsed(), side = done.name(), "it is written down who serves");
+                    tracing::info!(after = %Span(begun.elapsed()), side = done.name(), "recorded which cluster serves clients");
                     return self.entered(done).await.map(drop);
                 }
                 // An answer that was lost says nothing: of the two entries the log takes the one that comes first.
@@ -156,12 +159,12 @@ impl Job<'_> {
             },
             Err(why) => why,
         };
-        tracing::warn!(why, "clients stay where they were");
+        tracing::warn!(why, "clients were not switched");
         if let Err(error) = self.reach_from(turn, undone).await {
             // The next look at the state finds which of the two was written down.
-            tracing::warn!(%error, "it could not be undone at once");
+            tracing::warn!(%error, "could not immediately revert the attempt to switch clients");
         }
-        self.note(&format!("clients stay where they were: {why}"), false, None)
+        self.note(&format!("clients were not switched: {why}"), false, None)
             .await;
         if let Some(poolers) = (self.room.poolers)() {
             poolers.resume().await;
@@ -171,7 +174,7 @@ impl Job<'_> {
 
     async fn tell_pause(&self, begun: Instant, more: &str) {
         let pause = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        tracing::info!(pause_ms = pause, "clients have changed sides");
+        tracing::info!(pause_ms = pause, "switched clients to the other cluster");
         self.note(more, false, Some(pause)).await;
     }
 
@@ -195,7 +198,7 @@ impl Job<'_> {
         match seen {
             Ok(Ok(state)) => Ok(state.clients.turn),
             _ => Err(format!(
-                "this agent did not learn within {CUTOVER_WITHIN:?} what was written down"
+                "this agent did not receive the updated cluster state within {CUTOVER_WITHIN:?}"
             )),
         }
     }
@@ -220,7 +223,7 @@ impl Job<'_> {
         let has_standbys = data_nodes.count() > 1;
         match cluster.sync {
             Some(sync) if sync.changing || (sync.degraded && has_standbys) => {
-                Err("the new cluster does not have its standbys in sync: pgctl list shows them, with its agents' ports".to_owned())
+                Err("the new cluster does not have its standbys in sync; run `pgctl list` against the new cluster's agents".to_owned())
             }
             _ => Ok(()),
         }

@@ -6,6 +6,7 @@ use super::primary::{Primary, asked};
 use super::turnover::Pair;
 use crate::config::HostPort;
 use crate::postgres::{Session, sql_literal};
+use agent_core::units::Span;
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -33,7 +34,7 @@ pub(super) async fn bring_about(to: &Primary, pairs: &[Pair]) -> Result<Vec<Host
     let copying = join_all(standbys.iter().map(|standby| async {
         let copied = copy_to(standby, &names, pairs.len(), until).await;
         if let Err(why) = &copied {
-            tracing::warn!(server = %standby.address, why, "it has no copy of the way back's slot");
+            tracing::warn!(server = %standby.address, why, "standby has no copy of the reverse replication slot");
         }
         copied.is_err().then(|| standby.address.clone())
     }));
@@ -42,7 +43,12 @@ pub(super) async fn bring_about(to: &Primary, pairs: &[Pair]) -> Result<Vec<Host
         tokio::select! {
             without = &mut copying => {
                 let without: Vec<HostPort> = without.into_iter().flatten().collect();
-                tracing::info!(after = ?begun.elapsed(), ?without, "standbys have the way back's slot");
+                let addresses: Vec<String> = without.iter().map(ToString::to_string).collect();
+                tracing::info!(
+                    after = %Span(begun.elapsed()),
+                    without = %addresses.join(","),
+                    "finished synchronizing the reverse replication slot to standbys"
+                );
                 return Ok(without);
             }
             () = tokio::time::sleep(LOOK_AGAIN) => move_on(&first.slots, &names).await?,
@@ -68,7 +74,7 @@ async fn copy_to(standby: &Primary, names: &str, count: usize, until: Instant) -
     );
     while asked(&session, &copied).await?.is_empty() {
         if Instant::now() > until {
-            return Err(format!("not within {WITHIN:?}"));
+            return Err(format!("timed out after {WITHIN:?}"));
         }
         // Whoever looks after the slots there is woken by it, and looks at once.
         asked(&session, "SELECT pg_reload_conf()").await?;

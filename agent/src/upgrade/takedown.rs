@@ -8,7 +8,7 @@ use crate::postgres::{Session, UPGRADE_ROLE};
 use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(30);
-const DOING: &str = "take the upgrade's own objects down";
+const DOING: &str = "remove the upgrade's database objects";
 
 /// Removes subscriptions, publications, slots, event triggers and tables of the upgrade from every database of `primary`.
 pub(super) async fn objects(primary: &Primary, databases: &[Database]) -> Result<(), String> {
@@ -23,7 +23,10 @@ pub(super) async fn objects(primary: &Primary, databases: &[Database]) -> Result
         let done = session.execute(DOING, &sql, WITHIN).await;
         done.map_err(|error| error.to_string())?;
         if let Some(left) = leftover(&session).await? {
-            return Err(format!("{}: {left} is left", database.name));
+            return Err(format!(
+                "could not clean up database \"{}\": {left} still exists",
+                database.name
+            ));
         }
     }
     Ok(())

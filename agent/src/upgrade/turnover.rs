@@ -110,12 +110,12 @@ impl Ready {
         let mut remarks = Vec::new();
         if !anew.is_empty() {
             remarks.push(format!(
-                "readers of changes go on with the same slots, {anew}; they see the last seconds twice"
+                "logical replication consumers continue with the same slot names and receive the last few seconds of changes twice: {anew}"
             ));
         }
         if !where_they_were.is_empty() {
             remarks.push(format!(
-                "readers of changes that were not connected go on where they were on this side before: {where_they_were}"
+                "disconnected logical replication consumers resume at their previous positions on this cluster: {where_they_were}"
             ));
         }
         let left = self.pairs.iter().flat_map(|pair| {
@@ -124,11 +124,11 @@ impl Ready {
         });
         let left = left.collect::<Vec<_>>().join(", ");
         if !left.is_empty() {
-            remarks.push(format!("rows of extensions that were not carried over: {left}"));
+            remarks.push(format!("extension data that was not copied: {left}"));
         }
         if !without.is_empty() {
             remarks.push(format!(
-                "{without} has no copy of the way back's slot yet: a failover to it would end the way back"
+                "the reverse replication slot is not yet synchronized to {without}: a failover there would make rollback impossible"
             ));
         }
         remarks.join("; ")
@@ -143,7 +143,7 @@ pub(super) async fn leave_readers(pairs: &[Pair]) {
                 tracing::warn!(
                     slot = reader.slot,
                     why,
-                    "a slot for a reader of changes is left over"
+                    "could not drop a leftover logical replication slot"
                 );
             }
         }
@@ -204,15 +204,18 @@ pub(super) async fn pass_a_mark(
     let begun = tokio::time::Instant::now();
     let (row, number) = (mark as i32, rand::random::<u64>() >> 1);
     let sent = format!("UPDATE pgctl_upgrade.mark SET turn = {number} WHERE id = {row} RETURNING 1");
-    let sent = text(from, "send a mark", &sent).await?;
+    let sent = text(from, "write a replication marker", &sent).await?;
     sent.ok_or(
-        "the upgrade's own row is gone from pgctl_upgrade.mark: pgctl upgrade abort, and begin again",
+        "the marker row is missing from table \"pgctl_upgrade.mark\"; run `pgctl upgrade abort` and start again",
     )?;
     let arrived = format!("SELECT 1 FROM pgctl_upgrade.mark WHERE id = {row} AND turn = {number}");
-    while text(to, "wait for a mark", &arrived).await?.is_none() {
+    while text(to, "wait for a replication marker", &arrived)
+        .await?
+        .is_none()
+    {
         if begun.elapsed() > within {
             return Err(format!(
-                "in {} the other side did not have within {} ms what was committed before",
+                "replication of database \"{}\" did not catch up within {} ms",
                 database.name,
                 within.as_millis()
             ));
@@ -254,10 +257,10 @@ impl Pair {
 
     async fn has_no_prepared_transaction(&self) -> Result<(), String> {
         let sql = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database() LIMIT 1";
-        match text(&self.from, "look for prepared transactions", sql).await? {
+        match text(&self.from, "check for prepared transactions", sql).await? {
             None => Ok(()),
             Some(gid) => Err(format!(
-                "{} has the prepared transaction {gid}: commit it or roll it back",
+                "database \"{}\" has prepared transaction {gid}; commit it or roll it back",
                 self.database.name
             )),
         }
@@ -273,7 +276,7 @@ impl Pair {
             [Some(name), Some(value), Some(called)] => {
                 Ok(format!("setval({}, {value}, '{called}')", sql_literal(name)))
             }
-            _ => Err("a sequence has no value".to_owned()),
+            _ => Err("could not read the value of a sequence".to_owned()),
         });
         let set: Vec<String> = set.collect::<Result<_, _>>()?;
         // A statement has 1,664 columns at most.

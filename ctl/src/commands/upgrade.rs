@@ -28,17 +28,18 @@ const COMPARED: Duration = Duration::from_secs(6 * 3_600);
 /// For what makes an agent look into every database.
 const LONG: Duration = Duration::from_secs(120);
 
-/// Upgrades PostgreSQL to another major version, without a stop and with a way back
+/// Upgrade PostgreSQL to a new major version, with a short cutover and rollback
 ///
-/// A new cluster is made beside this one, on the same machines, and follows it by logical replication. `cutover` leads the clients
-/// over within a moment, `rollback` leads them back with everything written meanwhile, `finish` ends it.
+/// pgctl creates a new cluster on the same machines and keeps it current through logical replication. `cutover`
+/// switches clients to the new cluster, `rollback` switches them back without losing writes, and `finish` completes
+/// the upgrade.
 ///
-/// With `--pg-upgrade` the new cluster is made out of the old one's files at the cutover, and clients wait for that: for databases that are
-/// too large to be copied, or that logical replication does not carry.
+/// With `--pg-upgrade`, the old cluster's files are converted during the cutover, which requires downtime. Use it
+/// for databases that are too large to copy or that logical replication does not support.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pgctl upgrade plan --to 18     # what stands in the way; changes nothing
+  pgctl upgrade plan --to 18     # check the prerequisites; changes nothing
   pgctl upgrade start --to 18
   pgctl upgrade status
   pgctl upgrade cutover
@@ -52,41 +53,42 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Says what stands in the way, and what to do about it; changes nothing
+    /// Check the prerequisites and suggest fixes, without changing anything
     ///
-    /// Exit code 1 where something has to be mended first.
+    /// Exits with code 1 if a check blocks the upgrade.
     Plan(Version),
-    /// Makes the new cluster, copies everything and keeps it in step; clients notice nothing
+    /// Create the new cluster, copy the data and start replication, without interrupting clients
     Start(StartArgs),
-    /// Shows how far it is
+    /// Show the progress of the upgrade
     Status,
-    /// Leads the clients to the new cluster; if that is not done within seconds, they stay where they are
+    /// Switch clients to the new cluster; if the cutover times out, they stay on the old cluster
     Cutover(Answer),
-    /// Leads the clients back to the old cluster, with everything that was written on the new one
+    /// Switch clients back to the old cluster, keeping all writes (except after --pg-upgrade)
     Rollback(RollbackArgs),
-    /// Stops copying and following for a while; the old cluster keeps the WAL that is still to be replicated
+    /// Pause copying and replication; the old cluster retains the WAL that is not yet replicated
     Pause,
-    /// Goes on after a pause
+    /// Resume a paused upgrade
     Resume,
-    /// Compares every table of both sides while clients write
+    /// Compare all tables of the old and new clusters while clients keep writing
     ///
-    /// Exit code 1 where a table differs.
+    /// Exits with code 1 if a table differs.
     Compare,
-    /// Gives the new cluster up, before a cutover or after a rollback, and removes it
+    /// Abort the upgrade and remove the new cluster, before a cutover or after a rollback
     Abort(Answer),
-    /// Ends the way back, and removes all that was needed for it
+    /// Complete the upgrade and remove reverse replication; rollback is then impossible
     Finish(Answer),
 }
 
 #[derive(Debug, Clone, clap::Args)]
 struct Version {
-    /// The new major version
+    /// Target PostgreSQL major version
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(13..100))]
     to: u32,
-    /// Where its programs are on every node; by default where packages put them
+    /// Directory of the new PostgreSQL binaries on every node (default: the standard package locations)
     #[arg(long, value_name = "DIR", default_value = "")]
     bin_dir: String,
-    /// Have `pg_upgrade` make the new data at the cutover, while clients wait: by hard links, clones or copies of the files, or by moving them (to 18 or newer)
+    /// Run `pg_upgrade` with this transfer mode during the cutover, which requires downtime (swap needs version 18 or
+    /// later)
     #[arg(
         long,
         value_name = "HOW",
@@ -96,14 +98,15 @@ struct Version {
         default_missing_value = "link"
     )]
     pg_upgrade: Option<String>,
-    /// Copy files at first, and have `pg_upgrade` convert them, instead of copying rows: much quicker for large databases
+    /// Make the initial copy from data files converted by `pg_upgrade`; much faster than copying rows for large
+    /// databases
     #[arg(long, conflicts_with = "pg_upgrade")]
     copy_files: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct RollbackArgs {
-    /// After `--pg-upgrade`: lose what was written on the new version
+    /// After `--pg-upgrade`, accept the loss of all writes since the cutover
     #[arg(long)]
     accept_data_loss: bool,
     #[command(flatten)]
@@ -114,7 +117,7 @@ struct RollbackArgs {
 struct StartArgs {
     #[command(flatten)]
     version: Version,
-    /// By how much the new cluster's ports are higher than those of this one
+    /// Number to add to this cluster's ports to get the new cluster's ports
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     port_offset: u32,
     #[command(flatten)]
@@ -123,7 +126,7 @@ struct StartArgs {
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 struct Answer {
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -143,11 +146,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             let in_place = is_in_place(&session).await?;
             let (question, undone, looks) = match in_place {
                 true => (
-                    "Let all clients wait until pg_upgrade is done, and serve from the new version then?",
+                    "Switch to the new version? The database is unavailable until pg_upgrade completes.",
                     &["ready", "building"][..],
                     IN_PLACE_LOOKS,
                 ),
-                false => ("Lead all clients to the new cluster?", &["following"][..], LOOKS),
+                false => (
+                    "Switch all clients to the new cluster?",
+                    &["following"][..],
+                    LOOKS,
+                ),
             };
             confirm(question, answer.yes)?;
             let end = order(&session, "cutover", false, &["switched"], undone).await?;
@@ -155,37 +162,40 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             moved(
                 globals.output,
                 &end,
-                "the new cluster serves; `pgctl upgrade rollback` leads back",
+                "the new cluster is serving clients; `pgctl upgrade rollback` switches them back",
             )
         }
         Command::Rollback(args) if is_in_place(&session).await? => {
             let question =
-                "Lead all clients back to the old version, and lose what was written on the new one?";
+                "Switch all clients back to the old version and lose all writes since the cutover?";
             // What is refused without the flag need not be asked first.
             confirm(question, args.answer.yes || !args.accept_data_loss)?;
             order(&session, "rollback", args.accept_data_loss, &[], &["switched"]).await?;
-            output::line("the old version serves again, and the new one is removed")
+            output::line("the old version is serving clients again, and the new cluster is removed")
         }
         Command::Rollback(args) => {
-            confirm("Lead all clients back to the old cluster?", args.answer.yes)?;
+            confirm("Switch all clients back to the old cluster?", args.answer.yes)?;
             let end = order(&session, "rollback", false, &["following"], &["switched"]).await?;
             let end = with_its_pause(&session, end, LOOKS).await;
             moved(
                 globals.output,
                 &end,
-                "the old cluster serves again, and the new one follows it",
+                "the old cluster is serving clients again, and the new cluster replicates from it",
             )
         }
         Command::Pause => direct(globals, "pause").await,
         Command::Resume => direct(globals, "resume").await,
         Command::Compare => compare(globals).await,
         Command::Abort(answer) => {
-            confirm("Give the upgrade up, and remove the new cluster?", answer.yes)?;
+            confirm("Abort the upgrade and remove the new cluster?", answer.yes)?;
             order(&session, "abort", false, &[], &[]).await?;
-            output::line("the upgrade is given up; each node removes what it has of the new cluster")
+            output::line("upgrade aborted; each node removes its part of the new cluster")
         }
         Command::Finish(answer) => {
-            confirm("End the upgrade? There is no way back afterwards.", answer.yes)?;
+            confirm(
+                "Finish the upgrade? Rollback will no longer be possible.",
+                answer.yes,
+            )?;
             let end = order(&session, "finish", false, &["finished"], &["switched"]).await?;
             if globals.output == Format::Json {
                 return output::json(&end);
@@ -231,9 +241,9 @@ fn tell_plan(format: Format, to: u32, reply: &PlanReply) -> Result<(), Failure> 
         output::json(reply)?;
     } else {
         output::line(format!(
-            "From {} to {to}, {} MB in all databases, by the server of {}",
+            "Upgrade from {} to {to}: {} in all databases (checked on {})",
             version_name(reply.server_version),
-            reply.bytes >> 20,
+            agent_core::units::Size(reply.bytes),
             reply.node
         ))?;
         for check in &reply.checks {
@@ -250,11 +260,8 @@ fn tell_plan(format: Format, to: u32, reply: &PlanReply) -> Result<(), Failure> 
         0 => Ok(()),
         blocked => Err(Failure::Refused {
             id: "upgrade-blocked".to_owned(),
-            message: format!(
-                "{blocked} of {} checks stand in the way of an upgrade",
-                reply.checks.len()
-            ),
-            next: "mend what is marked BLOCK, and plan again".to_owned(),
+            message: format!("{blocked} of {} checks block the upgrade", reply.checks.len()),
+            next: "Fix the problems marked BLOCK, then run `pgctl upgrade plan` again.".to_owned(),
         }),
     }
 }
@@ -273,7 +280,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         return tell_plan(globals.output, args.version.to, &reply);
     }
     let question = format!(
-        "Make a new cluster of version {} beside this one?",
+        "Create a PostgreSQL {} cluster next to this one?",
         args.version.to
     );
     confirm(&question, args.answer.yes)?;
@@ -338,7 +345,7 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
             id: "sides-differ".to_owned(),
             message: format!("{differing} of {} tables differ", all.len()),
             next:
-                "look whether somebody wrote to the side that follows; pgctl upgrade abort, and begin again"
+                "Check whether a client wrote to the subscribing cluster. Run `pgctl upgrade abort` and start again."
                     .to_owned(),
         }),
     }
@@ -372,7 +379,7 @@ async fn order(
         } else if news.1.elapsed() > QUIET {
             news.1 = Instant::now();
             eprintln!(
-                "still {}: pgctl explain says what it waits for; it goes on without this command",
+                "still {}: see `pgctl explain` for the reason; the operation continues if you interrupt this command",
                 output::plain(&upgrade.phase)
             );
         }
@@ -397,14 +404,13 @@ async fn order(
                 continue;
             }
             let message = match upgrade.note.as_str() {
-                "" => "clients stay where they were: the agent that led them over has ended meanwhile"
-                    .to_owned(),
+                "" => "clients were not switched: the agent performing the operation exited".to_owned(),
                 why => why.to_owned(),
             };
             return Err(Failure::Refused {
                 id: "not-carried-out".to_owned(),
                 message,
-                next: "when that is mended, order it again; nothing was lost".to_owned(),
+                next: "Fix the cause, then run the command again. No data was lost.".to_owned(),
             });
         }
         tokio::time::sleep(LOOK).await;
@@ -432,9 +438,9 @@ fn moved(format: Format, end: &UpgradeState, what: &str) -> Result<(), Failure> 
     if format == Format::Json {
         return output::json(end);
     }
-    let pause = end.pause_ms.map_or_else(String::new, |pause| {
-        format!(" (nobody could write for {pause} ms)")
-    });
+    let pause = end
+        .pause_ms
+        .map_or_else(String::new, |pause| format!(" (write downtime: {pause} ms)"));
     output::line(format!("{what}{pause}"))?;
     match end.note.as_str() {
         "" => Ok(()),
@@ -444,8 +450,7 @@ fn moved(format: Format, end: &UpgradeState, what: &str) -> Result<(), Failure> 
 
 fn finished(end: &UpgradeState) -> Result<(), Failure> {
     output::line(format!(
-        "the new cluster is on its own. Its agents on port {} take the place of the old ones when, on one node after the other,\n\
-         \x20 cp {} /etc/pgctl/node.toml && systemctl restart pgctl-agent",
+        "upgrade finished. To replace the old agents with the new ones on port {}, run this on one node at a time:\n  cp {} /etc/pgctl/node.toml && systemctl restart pgctl-agent",
         end.agents
             .first()
             .and_then(|agent| agent.rsplit(':').next())
@@ -460,7 +465,7 @@ fn show(format: Format, status: &Status) -> Result<(), Failure> {
     }
     let Some(upgrade) = &status.upgrade else {
         return output::line(
-            "no upgrade is under way: `pgctl upgrade plan --to VERSION` says what one would need",
+            "no upgrade is in progress; check the prerequisites with `pgctl upgrade plan --to VERSION`",
         );
     };
     output::line(format!("to PostgreSQL {}: {}", upgrade.to, upgrade.phase))?;

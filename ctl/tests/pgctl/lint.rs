@@ -146,11 +146,17 @@ fn what_is_no_sql_is_said_with_its_place_in_every_form() {
             "open",
             b"SELECT 1;\nSELECT 'x;\nSELECT 2;".to_vec(),
             2,
-            "never ends",
+            "unterminated",
             true,
         ),
-        ("dollar", b"DO $a$ BEGIN END $b$;".to_vec(), 1, "never ends", true),
-        ("long", words(30_000), 1, "too much", true),
+        (
+            "dollar",
+            b"DO $a$ BEGIN END $b$;".to_vec(),
+            1,
+            "unterminated",
+            true,
+        ),
+        ("long", words(30_000), 1, "too long", true),
         (
             "variable",
             b"ALTER TABLE :t ADD c int;".to_vec(),
@@ -162,14 +168,14 @@ fn what_is_no_sql_is_said_with_its_place_in_every_form() {
             "meta",
             b"SELECT 1;\n\\i other.sql\n".to_vec(),
             2,
-            "\\i is a command to psql",
+            "\\i is a psql meta-command",
             false,
         ),
         (
             "gexec",
             b"SELECT 'DROP TABLE t' \\gexec\n".to_vec(),
             1,
-            "\\gexec is a command to psql",
+            "\\gexec is a psql meta-command",
             false,
         ),
     ];
@@ -341,7 +347,7 @@ fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
     // As a shell writes out *.sql; and by itself.
     let all = out(&lint(folder.path(), &["m/V11/down.sql", "m/V11/up.sql"]));
     assert!(
-        !all.contains("DROP TABLE") && all.contains("m/V11/down.sql:1: note: left out"),
+        !all.contains("DROP TABLE") && all.contains("m/V11/down.sql:1: note: skipped"),
         "{all}"
     );
     let alone = out(&lint(folder.path(), &["m/V11/down.sql"]));

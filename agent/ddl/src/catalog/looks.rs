@@ -64,10 +64,7 @@ impl Catalog {
                 continue;
             }
             if !trigger.each_row {
-                return Err(format!(
-                    "{} on {table} acts once for each statement",
-                    trigger.name
-                ));
+                return Err(format!("{} on {table} fires once per statement", trigger.name));
             }
             if PLAIN_TRIGGERS.contains(&trigger.function.as_str()) {
                 continue;
@@ -78,7 +75,7 @@ impl Catalog {
             };
             if looks.is_some() {
                 return Err(format!(
-                    "the trigger {} on {table} may look at other rows of it",
+                    "trigger {} on {table} may read other rows of the table",
                     trigger.name
                 ));
             }
@@ -116,7 +113,7 @@ impl Catalog {
         let mut todo = vec![body];
         while let Some(body) = todo.pop() {
             if body.hidden {
-                return Some("SQL that is not in its text".to_owned());
+                return Some("data accessed by SQL that cannot be analyzed".to_owned());
             }
             for word in &body.words {
                 if body.asks() && names.contains(word) {

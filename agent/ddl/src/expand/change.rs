@@ -58,19 +58,19 @@ pub fn changes(files: &[(String, String)]) -> Result<Change, Vec<String>> {
         for (column, wanted) in &wanted.columns {
             if wanted.ty.is_none() && (wanted.not_null.is_some() || wanted.default.is_some()) {
                 refusals.push(format!(
-                    "{table}.{column}: only a column that is given a type (also the one it has) can be given another \
-                     default or NOT NULL: write ALTER COLUMN {column} TYPE ... as well, or use `pgctl ddl apply`"
+                    "{table}.{column}: changing the default or NOT NULL requires a TYPE clause; add ALTER COLUMN {column} TYPE \
+                     ... (the current type is allowed), or use `pgctl ddl apply`"
                 ));
             }
             if wanted.ty.is_none() && wanted.down.is_some() {
                 refusals.push(format!(
-                    "{table}.{column}: {DOWN} is given for it, and no ALTER COLUMN {column} TYPE"
+                    "{table}.{column}: {DOWN} requires ALTER COLUMN {column} TYPE"
                 ));
             }
         }
     }
     if refusals.is_empty() && change.tables.is_empty() {
-        refusals.push("there is no ALTER TABLE in it: nothing is to be done".to_owned());
+        refusals.push("the script contains no ALTER TABLE statement".to_owned());
     }
     if refusals.is_empty() {
         Ok(change)
@@ -81,7 +81,7 @@ pub fn changes(files: &[(String, String)]) -> Result<Change, Vec<String>> {
 
 fn take(change: &mut Change, statement: &Statement, comments: &[(usize, String)]) -> Result<(), String> {
     match &statement.act {
-        Act::Unread { line, reason } => Err(format!("it cannot be read (line {line}): {reason}")),
+        Act::Unread { line, reason } => Err(format!("could not parse the statement (line {line}): {reason}")),
         // Both versions open and close at once, whatever the script says of transactions.
         Act::Begin | Act::Commit => Ok(()),
         Act::AlterTable {
@@ -103,8 +103,8 @@ fn take(change: &mut Change, statement: &Statement, comments: &[(usize, String)]
             Ok(())
         }
         _ => Err(
-            "an expansion changes types and names of columns, and names of tables, by ALTER TABLE: put other changes \
-             into a script for `pgctl ddl apply`"
+            "expand supports only ALTER TABLE statements that change column types or rename columns or tables; use `pgctl ddl \
+             apply` for other changes"
                 .to_owned(),
         ),
     }
@@ -136,14 +136,14 @@ fn take_part(wanted: &mut TableChange, part: &TablePart) -> Result<(), String> {
             let lower = part.sql.to_ascii_lowercase();
             let at = lower
                 .rfind("set default ")
-                .ok_or("its default cannot be told apart: write it more plainly")?;
+                .ok_or("could not parse the default expression; simplify the SET DEFAULT clause")?;
             let value = part.sql[at + "set default ".len()..].trim().to_owned();
             wanted.column(column).default = Some(Some(value));
         }
         TableAction::Rename(to) => wanted.rename = Some(to.clone()),
         _ => {
             return Err(format!(
-                "{} is no change of a type or a name: put it into a script for `pgctl ddl apply`",
+                "{} is not a type change or a rename; run it with `pgctl ddl apply`",
                 part.sql
             ));
         }
@@ -154,11 +154,13 @@ fn take_part(wanted: &mut TableChange, part: &TablePart) -> Result<(), String> {
 fn take_down(wanted: &mut TableChange, rest: &str) -> Result<(), String> {
     let (column, value) = rest
         .split_once('=')
-        .ok_or_else(|| format!("write -- {DOWN} COLUMN = EXPRESSION"))?;
+        .ok_or_else(|| format!("invalid directive: expected -- {DOWN} COLUMN = EXPRESSION"))?;
     let column = identifier::fold(column.trim());
     let value = value.trim().trim_end_matches(';').trim();
     if column.is_empty() || value.is_empty() {
-        return Err(format!("write -- {DOWN} COLUMN = EXPRESSION"));
+        return Err(format!(
+            "invalid directive: expected -- {DOWN} COLUMN = EXPRESSION"
+        ));
     }
     wanted.column(&column).down = Some(value.to_owned());
     Ok(())
@@ -206,6 +208,6 @@ mod tests {
         assert!(refused("-- pgctl:down a\nALTER TABLE t ALTER a TYPE bigint").contains("EXPRESSION"));
         assert!(refused("-- pgctl:down b = 1\nALTER TABLE t ALTER a TYPE bigint").contains("t.b"));
         assert!(refused("SELECT FROM WHERE").contains("c.sql:1"));
-        assert!(refused("").contains("nothing is to be done"));
+        assert!(refused("").contains("no ALTER TABLE"));
     }
 }

@@ -46,16 +46,17 @@ pub fn contract(
     };
     if !fits {
         let next = match version.state {
-            State::Expanding => "`pgctl ddl contract --back` removes it; or end its rollout first",
+            State::Expanding => "finish its rollout first, or remove it with `pgctl ddl contract --back`",
             State::Open => "contract it first",
             State::Contracting => {
-                "some of its tables are as the new version has them: go on with `pgctl ddl contract`"
+                "some tables are already converted to the new version; continue with `pgctl ddl contract`"
             }
-            State::Contracted => {
-                "nothing but its views is left: `pgctl ddl contract --drop-views` removes them"
-            }
+            State::Contracted => "only its views remain; remove them with `pgctl ddl contract --drop-views`",
         };
-        return Err(vec![format!("{name} is {}: {next}", version.state.name())]);
+        return Err(vec![format!(
+            "version {name} is {}: {next}",
+            version.state.name()
+        )]);
     }
     let mut refusals = Vec::new();
     let mut left = Vec::new();
@@ -81,7 +82,7 @@ pub fn contract(
             // This one was contracted by an attempt that did not come to its end.
             (Keep::New, _) if version.state == State::Contracting => {}
             (Keep::New, _) => refusals.push(format!(
-                "{}: it is not as it was when the version was opened; look at it",
+                "{}: the table has changed since the version was opened; check its definition",
                 table.sql()
             )),
             (Keep::Old, Some(_)) | (Keep::Tables, _) => left.push((as_it_is(table, facts), Vec::new())),
@@ -194,7 +195,7 @@ fn since(
             match twin {
                 Some(twin) if twin.valid => {}
                 Some(twin) => not_valid.push(format!(
-                    "{}: {}, which takes the place of the index {}, is not valid: see `pgctl ddl janitor`",
+                    "{}: index {}, which replaces index {}, is not valid; see `pgctl ddl janitor`",
                     table.sql(),
                     twin.name,
                     index.name
@@ -220,7 +221,7 @@ fn since(
                 .any(|it| it.name == *proof && it.validated)
         {
             refuse(
-                format!("{proof}, which is not there or not validated,"),
+                format!("{proof}, which is missing or not validated,"),
                 &shadow.name,
             );
         }
@@ -254,7 +255,7 @@ fn since(
 
 fn lost(table: &str, what: &str, column: &str) -> String {
     format!(
-        "{table}: {what} hangs on {column}, and would be lost with it: make one for the new column, and drop this one"
+        "{table}: {what} depends on column {column} and would be dropped with it; create an equivalent for the new column, then drop the original"
     )
 }
 
@@ -272,8 +273,8 @@ fn names_that_break(table: &Table, facts: &TableFacts) -> Vec<String> {
             .filter(|trigger| trigger.names(&column.name))
         {
             broken.push(format!(
-                "{}: the function of the trigger {} seems to use {}, which becomes {}: make it read the row by either name (such as \
-                 to_jsonb(NEW)), then say --force",
+                "{}: the function of trigger {} seems to use column {}, which is renamed to {}; make it accept both names (for \
+                 example with to_jsonb(NEW)), then use --force",
                 table.sql(),
                 trigger.name,
                 column.name,

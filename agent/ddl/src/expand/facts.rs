@@ -231,10 +231,7 @@ impl Dependent {
         match (&self.view_schema, &self.view) {
             (Some(schema), Some(view)) => format!("the view {}.{}", quote(schema), quote(view)),
             _ => match &self.publication {
-                Some(name) => format!(
-                    "the publication {}, by its column list or its row filter,",
-                    quote(name)
-                ),
+                Some(name) => format!("the column list or row filter of publication {}", quote(name)),
                 None => self.what.clone(),
             },
         }

@@ -185,8 +185,7 @@ fn partitions_as_planned(table: &Table) -> String {
     format!(
         "DO $pgctl$ BEGIN IF ARRAY(SELECT relid::pg_catalog.oid FROM pg_catalog.pg_partition_tree({}) WHERE level > 0 ORDER BY 1) <> \
          ARRAY(SELECT pg_catalog.to_regclass(it)::pg_catalog.oid FROM pg_catalog.unnest(ARRAY[{}]::text[]) it ORDER BY 1) THEN RAISE \
-         EXCEPTION 'the partitions of {} are not those that there were when this was planned: `pgctl ddl abort --undo`, and expand \
-         again'; END IF; END $pgctl$",
+         EXCEPTION 'the partitions of {} have changed since planning; run `pgctl ddl abort --undo` and expand again'; END IF; END $pgctl$",
         literal(&name),
         planned.join(", "),
         name.replace('\'', "''").replace('%', "%%")
@@ -258,8 +257,7 @@ fn whole(table: &Table) -> Option<String> {
     (!twins.is_empty()).then(|| {
         format!(
             "DO $pgctl$ DECLARE it text; BEGIN FOREACH it IN ARRAY ARRAY[{}] LOOP IF NOT EXISTS (SELECT FROM pg_catalog.pg_index \
-             WHERE indexrelid = pg_catalog.to_regclass(it) AND indisvalid) THEN RAISE EXCEPTION 'the new index % is not valid: \
-             `pgctl ddl janitor` says which partition has no part of it; make one, then `pgctl ddl resume`', it; END IF; END LOOP; \
+             WHERE indexrelid = pg_catalog.to_regclass(it) AND indisvalid) THEN RAISE EXCEPTION 'the new index % is not valid; create the missing partition index that `pgctl ddl janitor` reports, then run `pgctl ddl resume`', it; END IF; END LOOP; \
              END $pgctl$",
             twins.join(", ")
         )
@@ -334,8 +332,7 @@ fn verify(table: &Table) -> Step {
         .collect();
     patient(format!(
         "DO $pgctl$ DECLARE wrong bigint; BEGIN SELECT count(*) INTO wrong FROM {name} AS it WHERE {}; IF wrong > 0 THEN RAISE \
-         EXCEPTION '% rows of {} have another value in the new column than the old one gives: is the conversion the same at each \
-         call?', wrong; END IF; END $pgctl$",
+         EXCEPTION '% rows of {} have a new column value that differs from the converted old value; check that the conversion is deterministic', wrong; END IF; END $pgctl$",
         differ.join(" OR "),
         name.replace('\'', "''").replace('%', "%%")
     ))

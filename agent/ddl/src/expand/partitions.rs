@@ -13,7 +13,7 @@ impl Surveyor<'_> {
         let (facts, root) = (self.facts, self.table);
         if !facts.knows_partitions {
             self.refuse(
-                "it is partitioned, and the agents are too old to tell its partitions: update them first",
+                "the table is partitioned, and the agents are too old to report its partitions; update the agents first",
             );
             return;
         }
@@ -26,7 +26,7 @@ impl Surveyor<'_> {
         for holder in std::iter::once(root).chain(partitions.iter().copied()) {
             for column in holder.partition_key.iter().filter(|it| changed.contains_key(*it)) {
                 self.refuse(format!(
-                    "{} is partitioned by {column}, whose type no server changes: make a new table, and move the rows",
+                    "{} is partitioned by {column}, and PostgreSQL cannot change the type of a partition key; create a new table and move the rows",
                     holder.sql()
                 ));
             }
@@ -35,19 +35,19 @@ impl Surveyor<'_> {
         for partition in &partitions {
             if !matches!(partition.kind.as_str(), "r" | "p") {
                 self.refuse(format!(
-                    "its partition {} is no table of this server: detach it first",
+                    "partition {} is not a local table; detach it first",
                     partition.sql()
                 ));
             }
             if !partition.owned {
                 self.refuse(format!(
-                    "the role that carries schema changes out does not have the rights of the owner of its partition {}",
+                    "the rollout role lacks the privileges of the owner of partition {}",
                     partition.sql()
                 ));
             }
             for (what, column) in of_its_own(partition, root, |name| changed.contains_key(name)) {
                 self.refuse(format!(
-                    "{what} of the partition {} alone hangs on {column}: drop it, or have it for the whole table",
+                    "{what} of the partition {} is not inherited and depends on column {column}; drop it, or define it on the partitioned table",
                     partition.sql()
                 ));
             }
@@ -57,7 +57,7 @@ impl Surveyor<'_> {
                 .filter(|trigger| trigger.at_any_update && !trigger.inherited)
             {
                 self.notes.push(format!(
-                    "{}: the trigger {} fires for every row that is filled",
+                    "{}: trigger {} fires for every backfilled row",
                     partition.sql(),
                     trigger.name
                 ));
@@ -89,8 +89,8 @@ impl Surveyor<'_> {
             }
         }
         self.notes.push(format!(
-            "{}: a table that is attached to it while two versions are open needs the new columns first; partitions that are made \
-             by CREATE TABLE ... PARTITION OF get them",
+            "{}: while both versions are open, add the new columns to a table before attaching it as a partition; CREATE TABLE \
+             ... PARTITION OF adds them automatically",
             self.name
         ));
     }
@@ -104,8 +104,8 @@ impl Surveyor<'_> {
             .collect();
         for key in keys {
             self.refuse(format!(
-                "{key} is a key of a partitioned table: no server makes one of indexes that are there (ADD CONSTRAINT ... USING \
-                 INDEX). Make a new table with the new type, and move the rows"
+                "{key} is a key of a partitioned table, where PostgreSQL does not support ADD CONSTRAINT ... USING INDEX; \
+                 create a new table with the new type and move the rows"
             ));
         }
         let foreign: Vec<String> = table
@@ -116,14 +116,14 @@ impl Surveyor<'_> {
             .collect();
         for name in foreign {
             self.refuse(format!(
-                "the foreign key {name} of a partitioned table cannot be added without stopping writes before PostgreSQL 18: drop \
-                 it, and add it again when the version is contracted"
+                "foreign key {name} cannot be added to a partitioned table without blocking writes before PostgreSQL 18; drop \
+                 it, and add it again after the version is contracted"
             ));
         }
         let identity = table.shadows().find(|(_, shadow)| shadow.identity.is_some());
         if let Some((column, _)) = identity {
             self.refuse(format!(
-                "{} is an identity column of a partitioned table: DROP IDENTITY, and give it a default of a sequence",
+                "{} is an identity column of a partitioned table; use DROP IDENTITY and set a default from a sequence",
                 column.name
             ));
         }

@@ -46,7 +46,7 @@ pub fn survey(
     for (name, wanted) in &change.tables {
         let written = name.to_string();
         let Some(table) = facts.tables.iter().find(|table| table.written == written) else {
-            refusals.push(format!("there is no table {written} in the database"));
+            refusals.push(format!("table {written} does not exist"));
             continue;
         };
         let mut surveyor = Surveyor {
@@ -65,7 +65,10 @@ pub fn survey(
     if !refusals.is_empty() {
         return Err(refusals);
     }
-    notes.push("a view cannot be the target of COPY, and takes MERGE from PostgreSQL 17 on".to_owned());
+    notes.push(
+        "a view cannot be the target of COPY, and MERGE into a view requires PostgreSQL 17 or later"
+            .to_owned(),
+    );
     Ok(Survey {
         expansion: Expansion {
             version: version.to_owned(),
@@ -83,16 +86,17 @@ fn name_troubles(version: &str, facts: &Facts) -> Vec<String> {
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
     if !plain || version.is_empty() || version.len() > VERSION_MAX || version.starts_with("pg") {
         troubles.push(format!(
-            "{version:?} cannot name a version: 1 to {VERSION_MAX} of a-z 0-9 _, not beginning with pg, such as app_v2"
+            "invalid version name {version:?}: use 1 to {VERSION_MAX} lowercase letters, digits or underscores, not starting with \"pg\", such as app_v2"
         ));
     } else if facts.schemas.iter().any(|schema| schema == version) {
         troubles.push(format!(
-            "there is a schema {version} already: give the version another name (see `pgctl ddl versions`)"
+            "schema \"{version}\" already exists; choose another version name (see `pgctl ddl versions`)"
         ));
     }
     if !facts.may_create {
         troubles.push(
-            "the role that carries schema changes out may not make schemas: GRANT CREATE ON DATABASE ... TO it".to_owned(),
+            "the rollout role is not permitted to create schemas; use GRANT CREATE ON DATABASE to allow it"
+                .to_owned(),
         );
     }
     troubles
@@ -134,7 +138,7 @@ impl Surveyor<'_> {
         }
         for name in wanted.columns.keys() {
             if facts.column(name).is_none() {
-                self.refuse(format!("it has no column {name}"));
+                self.refuse(format!("column {name} does not exist"));
             }
         }
         for (at, column) in columns.iter().enumerate() {
@@ -145,7 +149,7 @@ impl Surveyor<'_> {
                     .enumerate()
                     .any(|(other, it)| other != at && taken(it))
             {
-                self.refuse(format!("two columns would be called {}", column.new_name));
+                self.refuse(format!("two columns would be named {}", column.new_name));
             }
         }
         let mut table = Table {
@@ -162,13 +166,13 @@ impl Surveyor<'_> {
                 self.partitions(&mut table);
             }
             self.notes.push(format!(
-                "{}: what the old program has prepared as SELECT * or RETURNING * fails once, \"cached plan must not change result \
-                 type\", as behind any ADD COLUMN",
+                "{}: the old application's prepared statements with SELECT * or RETURNING * fail once with \"cached plan must \
+                 not change result type\", as after any ADD COLUMN",
                 self.name
             ));
             for trigger in facts.triggers.iter().filter(|trigger| trigger.at_any_update) {
                 self.notes.push(format!(
-                    "{}: the trigger {} fires for every row that is filled",
+                    "{}: trigger {} fires for every backfilled row",
                     self.name, trigger.name
                 ));
             }
@@ -184,7 +188,7 @@ impl Surveyor<'_> {
                 .filter(|trigger| trigger.names(&column.name))
             {
                 self.notes.push(format!(
-                    "{}: the function of the trigger {} seems to use {}, which is gone when the version is contracted",
+                    "{}: the function of trigger {} seems to use column {}, which will not exist after the version is contracted",
                     self.name, trigger.name, column.name
                 ));
             }
@@ -195,14 +199,14 @@ impl Surveyor<'_> {
     fn table_troubles(&mut self, shadowed: bool) {
         let facts = self.table;
         if !matches!(facts.kind.as_str(), "r" | "p") {
-            self.refuse("it is no table");
+            self.refuse("the relation is not a table");
         }
         if !facts.owned {
-            self.refuse("the role that carries schema changes out does not have its owner's rights");
+            self.refuse("the rollout role lacks the privileges of the table's owner");
         }
         if facts.row_security && self.facts.server_version < 150_000 {
             self.refuse(
-                "it has row security, which views keep from PostgreSQL 15 on only (security_invoker)",
+                "the table uses row security, which views preserve only in PostgreSQL 15 or later (security_invoker)",
             );
         }
         let open = self.versions.iter().find(|version| {
@@ -215,25 +219,25 @@ impl Surveyor<'_> {
         });
         if let Some(open) = open {
             self.refuse(format!(
-                "the version {} of it is {}: contract it first (`pgctl ddl contract {}`)",
+                "version {} of the table is {}; contract it first (`pgctl ddl contract --version {}`)",
                 open.version,
                 open.state.name(),
                 open.version
             ));
         }
         if facts.partition {
-            self.refuse("it is a partition: write the change for the table that it is a part of");
+            self.refuse("the table is a partition; alter the partitioned table instead");
         } else if facts.related && !facts.partitioned() {
-            self.refuse("it inherits or is inherited from: only tables that stand alone, or are partitioned, are changed so");
+            self.refuse("the table uses inheritance; expand supports only standalone and partitioned tables");
         }
         if !shadowed {
             return;
         }
         if !facts.keyed {
-            self.refuse("it has no primary key along which the new column could be filled: add one");
+            self.refuse("the table has no primary key, which the backfill requires; add one");
         }
         if facts.forced_row_security {
-            self.refuse("row security is forced on it, and would hide rows from the filling: ALTER TABLE ... NO FORCE ROW LEVEL SECURITY for the time");
+            self.refuse("forced row security would hide rows from the backfill; disable it temporarily with ALTER TABLE ... NO FORCE ROW LEVEL SECURITY");
         }
         let partitions = self.facts.partitions_of(&facts.schema, &facts.name);
         let publications: BTreeSet<&str> = std::iter::once(facts)
@@ -243,8 +247,8 @@ impl Surveyor<'_> {
         if !publications.is_empty() && !self.permits.published {
             let publications: Vec<&str> = publications.into_iter().collect();
             self.refuse(format!(
-                "it is published by {}: a subscriber without the shadow columns ({PREFIX}...) would stop. Add them there \
-                 first, with the new types, then say --subscribers-ready",
+                "the table is published by {}, and replication would stop on a subscriber without the shadow columns \
+                 ({PREFIX}...); add them with the new types on every subscriber, then use --subscribers-ready",
                 publications.join(", ")
             ));
         }
@@ -255,7 +259,7 @@ impl Surveyor<'_> {
         let ty = change.ty.clone().unwrap_or_default();
         if column.generated {
             self.refuse(format!(
-                "{name} is computed from others: change its expression with `pgctl ddl apply`"
+                "{name} is a generated column; change its expression with `pgctl ddl apply`"
             ));
         }
         if change.up.is_none() || change.down.is_none() {
@@ -268,8 +272,8 @@ impl Surveyor<'_> {
                     || ty.to_ascii_lowercase().contains("tz"));
             if both && differs {
                 self.refuse(format!(
-                    "{name}: which time zone is meant? Say it both ways: USING {name} AT TIME ZONE 'UTC', and above the \
-                     statement -- pgctl:down {name} = {name} AT TIME ZONE 'UTC'"
+                    "converting column {name} requires a time zone in both directions; add USING {name} AT TIME ZONE 'UTC' \
+                     and, above the statement, -- pgctl:down {name} = {name} AT TIME ZONE 'UTC'"
                 ));
             }
         }
@@ -283,7 +287,7 @@ impl Surveyor<'_> {
             (Some(given), _) => given.clone(),
             (None, Some(_)) if change.up.is_some() => {
                 self.refuse(format!(
-                    "{name} has a default, and its values are converted: say the new one, ALTER COLUMN {name} SET DEFAULT ..."
+                    "column {name} has a default, and its values are converted; specify the new default with ALTER COLUMN {name} SET DEFAULT ..."
                 ));
                 None
             }
@@ -292,20 +296,21 @@ impl Surveyor<'_> {
         let not_null = change.not_null.unwrap_or(column.not_null);
         if column.default.is_some() && !not_null && !self.permits.null_becomes_default {
             self.refuse(format!(
-                "{name} may be NULL and has a default. A NULL that a new program inserts explicitly cannot be told from a value \
-                 left out, and becomes the default: say --null-becomes-default if no program does that, or drop the default first"
+                "column {name} is nullable and has a default, so an explicit NULL inserted by the new application is treated \
+                 as omitted and becomes the default; use --null-becomes-default if no application inserts NULL, or drop the \
+                 default first"
             ));
         }
         if !column.not_null && not_null && change.up.is_none() {
             self.refuse(format!(
-                "{name} may be NULL in the old version and not in the new one: say what a NULL becomes there, USING \
-                 coalesce({name}, ...)"
+                "column {name} is nullable only in the old version; specify a replacement for NULL with USING coalesce({name}, \
+                 ...)"
             ));
         }
         if column.not_null && !not_null && change.down.is_none() {
             self.refuse(format!(
-                "{name} may be NULL in the new version and not in the old one: say what a NULL becomes there, -- pgctl:down \
-                 {name} = coalesce({name}, ...)"
+                "column {name} is nullable only in the new version; specify a replacement for NULL with -- pgctl:down {name} = \
+                 coalesce({name}, ...)"
             ));
         }
         self.expressions(name, change);
@@ -337,7 +342,7 @@ impl Surveyor<'_> {
             || change.not_null == Some(false)
         {
             self.refuse(format!(
-                "{} is an identity column: it can be given a larger type, and neither conversions nor a default",
+                "{} is an identity column: only a change to a larger type is supported, without conversions or a default",
                 column.name
             ));
         }
@@ -380,7 +385,7 @@ impl Surveyor<'_> {
             });
             for other in others {
                 self.refuse(format!(
-                    "{what} of {name} uses {other}: it may use {own} alone, for who has written a row is told by what was changed"
+                    "{what} of {name} uses {other}, but may use only {own}: pgctl detects which version wrote a row from the changed columns"
                 ));
             }
         }
@@ -414,9 +419,9 @@ impl Surveyor<'_> {
             if !dependent.view_schema.as_ref().is_some_and(former) {
                 let what = dependent.described();
                 let next = if dependent.publication.is_some() {
-                    "publish the whole table for the time, to subscribers that have the new columns, or take it out"
+                    "temporarily publish the whole table to subscribers that have the new columns, or remove the table from the publication"
                 } else {
-                    "drop it, and make it again when the version is contracted"
+                    "drop it, and recreate it after the version is contracted"
                 };
                 self.refuse(format!("{what} depends on {column}: {next}"));
             }
@@ -424,7 +429,7 @@ impl Surveyor<'_> {
         for reference in &facts.referenced_by {
             if let Some((column, _)) = touched(&reference.columns) {
                 self.refuse(format!(
-                    "the foreign key {} of {} points at {column}: drop it, and add it again (NOT VALID, then VALIDATE) when the \
+                    "foreign key {} of {} references {column}; drop it, and add it again (NOT VALID, then VALIDATE) after the \
                      version is contracted",
                     reference.constraint, reference.table
                 ));
@@ -461,7 +466,9 @@ impl Surveyor<'_> {
     fn index_troubles(&mut self, index: &IndexFacts, column: &str) {
         let name = &index.name;
         if index.exclusion {
-            self.refuse(format!("the exclusion constraint {name} uses {column}, and cannot be built beside its use: drop it first"));
+            self.refuse(format!(
+                "exclusion constraint {name} uses {column} and cannot be built concurrently; drop it first"
+            ));
         }
         if index.replica_identity {
             self.refuse(format!("the replica identity {name} uses {column}: choose another with ALTER TABLE ... REPLICA IDENTITY"));
@@ -485,7 +492,7 @@ impl Surveyor<'_> {
         };
         if parent.contains("SET NULL (") || parent.contains("SET DEFAULT (") {
             self.refuse(format!(
-                "the foreign key {} sets single columns: drop it, and add it again when the version is contracted",
+                "foreign key {} has a column list in SET NULL or SET DEFAULT; drop it, and add it again after the version is contracted",
                 constraint.name
             ));
         }

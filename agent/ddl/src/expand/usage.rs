@@ -64,8 +64,7 @@ pub fn watch(
          {}) pair(base, version) ON {condition} WHERE l.locktype = 'relation' AND l.granted AND l.mode IN ('AccessShareLock', \
          'RowExclusiveLock') AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AND l.pid <> \
          pg_backend_pid() AND a.usesysid IS NOT NULL AND coalesce(a.application_name, '') NOT IN ({NOT_PROGRAMS}) LIMIT 1; IF found IS NOT NULL \
-         THEN RAISE EXCEPTION 'the {goes} version is in use: %', found USING HINT = 'let that program be the other version, then pgctl \
-         ddl resume; or pgctl ddl abort, which changes nothing'; END IF; EXIT WHEN clock_timestamp() >= ends; PERFORM \
+         THEN RAISE EXCEPTION 'the {goes} version is in use: %', found USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF; EXIT WHEN clock_timestamp() >= ends; PERFORM \
          pg_sleep(0.1); END LOOP; END $pgctl$",
         pairs.join(", ")
     );
@@ -83,9 +82,7 @@ pub fn gate(expansion: &Expansion, goes: &str, seconds: u64) -> String {
     let marker = literal(&expansion.marker(goes));
     format!(
         "IF to_regclass({marker}) IS NOT NULL AND coalesce(pg_sequence_last_value(to_regclass({marker})), 0) >= \
-         floor(extract(epoch FROM clock_timestamp()))::bigint - {seconds} THEN RAISE EXCEPTION 'a program of the {goes} version has \
-         written % s ago, {seconds} s are asked for', floor(extract(epoch FROM clock_timestamp()))::bigint - \
-         pg_sequence_last_value(to_regclass({marker})) USING HINT = 'let it be the other version, then pgctl ddl resume; or pgctl \
-         ddl abort, which changes nothing'; END IF;"
+         floor(extract(epoch FROM clock_timestamp()))::bigint - {seconds} THEN RAISE EXCEPTION 'the {goes} version was written to % s ago, but must be unused for {seconds} s', floor(extract(epoch FROM clock_timestamp()))::bigint - \
+         pg_sequence_last_value(to_regclass({marker})) USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF;"
     )
 }

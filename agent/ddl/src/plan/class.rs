@@ -41,12 +41,14 @@ pub fn of(
         .collect::<Vec<_>>()
         .join(" ");
     if NOT_OURS.contains(&first.to_ascii_lowercase().as_str()) {
-        return Err(format!("{first} is no change of a schema: run it by hand"));
+        return Err(format!("{first} is not a schema change; run it manually"));
     }
     let alone = alone(&statement.act, &statement.sql, catalog, earlier)?;
     if let Some((class, sql)) = alone {
         if in_transaction {
-            return Err("the server does not run it in a transaction: put it behind the COMMIT".to_owned());
+            return Err(
+                "the statement cannot run inside a transaction block; move it after the COMMIT".to_owned(),
+            );
         }
         return Ok(Outcome {
             class,
@@ -91,10 +93,12 @@ fn goes_in_batches(table: &Name, set: &[String], catalog: &Catalog) -> Result<bo
         return Ok(true);
     }
     let why = match primary_key(table, catalog) {
-        None => format!("{table} has no primary key that batches could go along"),
+        None => format!("table {table} has no primary key, which batching requires"),
         Some(key) => match key.iter().find(|column| set.contains(column)) {
             // A row that moves behind the batch would be changed again by a later one.
-            Some(column) => format!("it changes {column}, a part of the primary key that batches go along"),
+            Some(column) => {
+                format!("the update changes {column}, which is part of the primary key used for batching")
+            }
             None => return Ok(true),
         },
     };
@@ -102,7 +106,7 @@ fn goes_in_batches(table: &Name, set: &[String], catalog: &Catalog) -> Result<bo
         return Ok(false);
     }
     Err(format!(
-        "{why}: put it between BEGIN and COMMIT, which runs it as one statement and keeps its rows locked until it ends"
+        "{why}; put the statement between BEGIN and COMMIT to run it without batches, which locks its rows until it ends"
     ))
 }
 
@@ -148,7 +152,12 @@ fn alone(
                 },
                 sql.to_owned(),
             )),
-            _ => return Err("CONCURRENTLY drops one index at a time: one statement for each".to_owned()),
+            _ => {
+                return Err(
+                    "DROP INDEX CONCURRENTLY drops one index at a time; use one statement per index"
+                        .to_owned(),
+                );
+            }
         },
         Act::Reindex {
             target,
@@ -162,15 +171,18 @@ fn alone(
                 sql.to_owned(),
             )),
             ReindexTarget::Schema | ReindexTarget::Database => {
-                return Err(
-                    "a rollout rebuilds the indexes of one table at a time: name the tables".to_owned(),
-                );
+                return Err("a rollout reindexes one table at a time; specify each table".to_owned());
             }
         },
         Act::Reindex {
             target: ReindexTarget::Schema | ReindexTarget::Database,
             ..
-        } => return Err("it locks every table in turn: name the tables, CONCURRENTLY".to_owned()),
+        } => {
+            return Err(
+                "the statement locks every table in turn; use REINDEX TABLE CONCURRENTLY for each table"
+                    .to_owned(),
+            );
+        }
         Act::AlterTable { table, parts, .. } => parts.iter().find_map(|part| match &part.action {
             TableAction::DetachPartition {
                 child,
@@ -193,15 +205,15 @@ fn alone(
         } => match tables.as_slice() {
             [] => {
                 return Err(
-                    "it locks every table in turn for as long as that is written anew: name the tables"
-                        .to_owned(),
+                    "the statement locks and rewrites every table in turn; specify each table".to_owned(),
                 );
             }
             [_] if *concurrently || *command == "VACUUM FULL" => Some((Class::Outside, sql.to_owned())),
             [_] => None,
             _ => {
                 return Err(
-                    "it is tried again until it gets its lock: one table for each statement".to_owned(),
+                    "the statement is retried until it acquires its lock; use one statement per table"
+                        .to_owned(),
                 );
             }
         },
@@ -224,9 +236,9 @@ fn create_index(
         ..
     } = act
     else {
-        return Err("no CREATE INDEX".to_owned());
+        return Err("expected a CREATE INDEX statement".to_owned());
     };
-    let parts = index_parts(sql).ok_or("its parts cannot be told apart: write it more plainly")?;
+    let parts = index_parts(sql).ok_or("could not parse the index definition; simplify the statement")?;
     let index = match index {
         Some(index) => index.clone(),
         None => free_name(table, keys, catalog, earlier),

@@ -91,12 +91,14 @@ impl Class {
     #[must_use]
     pub fn resumed(&self) -> &'static str {
         match self {
-            Class::Transaction => "commits with its own mark: done if the mark is there, else done again",
-            Class::CreateIndex { .. } => "valid and as defined: done; invalid: dropped and built again",
-            Class::DropIndex { .. } => "gone: done; else dropped again",
-            Class::Reindex { .. } => "leftovers are dropped, then built again",
-            Class::Detach { .. } => "detached: done; pending: finalized",
-            Class::Backfill { .. } => "goes on behind the last batch, whose end is committed with it",
+            Class::Transaction => "skipped if its completion record was committed, otherwise run again",
+            Class::CreateIndex { .. } => {
+                "skipped if the index is valid and matches; an invalid index is dropped and rebuilt"
+            }
+            Class::DropIndex { .. } => "skipped if the index no longer exists, otherwise run again",
+            Class::Reindex { .. } => "leftover indexes are dropped, then the step runs again",
+            Class::Detach { .. } => "skipped if the partition is detached; a pending detach is finalized",
+            Class::Backfill { .. } => "continues after the last committed batch",
             Class::Outside => "run again",
         }
     }

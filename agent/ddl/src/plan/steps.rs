@@ -178,7 +178,7 @@ impl<'a> Cutter<'a> {
         } else if let Some(open) = &self.open {
             refusals.push(self.refusal(
                 open.line,
-                "the transaction that begins here never ends".to_owned(),
+                "the transaction that begins here has no COMMIT".to_owned(),
             ));
         }
     }
@@ -219,18 +219,18 @@ impl<'a> Cutter<'a> {
         let statement = &judged.statement;
         match &statement.act {
             Act::Unread { line: at, reason } => {
-                return Err(format!("it cannot be read (line {at}): {reason}"));
+                return Err(format!("could not parse the statement (line {at}): {reason}"));
             }
             Act::Meta(command) => {
                 return Err(format!(
-                    "{command} is a command to psql, which has no part in a rollout"
+                    "psql meta-command {command} is not supported in a rollout"
                 ));
             }
             Act::Copy { into: true, .. } => {
-                return Err("rows cannot be copied in by a rollout: load them by hand".to_owned());
+                return Err("COPY FROM is not supported in a rollout; load the rows manually".to_owned());
             }
             Act::Begin if self.open.is_some() => {
-                return Err("a transaction is open already".to_owned());
+                return Err("there is already a transaction in progress".to_owned());
             }
             Act::Begin => {
                 self.open = Some(self.empty(place.line));
@@ -239,12 +239,12 @@ impl<'a> Cutter<'a> {
             }
             Act::Commit => {
                 if self.open.is_none() || self.options.lint.transaction {
-                    return Err("there is no transaction of the script's own to commit".to_owned());
+                    return Err("COMMIT has no matching BEGIN in the script".to_owned());
                 }
                 self.close(steps);
                 return Ok(());
             }
-            Act::Rollback => return Err("a rollout does not roll back by itself: leave it out".to_owned()),
+            Act::Rollback => return Err("ROLLBACK is not supported in a rollout; remove it".to_owned()),
             Act::Set { name, local, .. } => {
                 self.set(&statement.sql, name, *local);
                 return Ok(());

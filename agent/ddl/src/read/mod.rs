@@ -86,7 +86,7 @@ fn statement(piece: &Piece<'_>) -> Statement {
         PieceKind::Meta => Act::Meta(piece.text.split_whitespace().next().unwrap_or("\\").to_owned()),
         PieceKind::Unended(what) => Act::Unread {
             line: piece.line,
-            reason: format!("{what} in it never ends; everything behind it was not read"),
+            reason: format!("unterminated {what}; the rest of the file was not read"),
         },
         PieceKind::Sql => match parse(piece.text) {
             Ok(act) => act,

@@ -24,7 +24,8 @@ pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
         return Err(Trouble {
             line_offset: 0,
             reason: format!(
-                "it has more than {WORDS_MAX} words or {BYTES_MAX} bytes: too much for a change of a schema; it was not read"
+                "statement is too long to analyze: the limit is {WORDS_MAX} tokens or {} MB",
+                BYTES_MAX >> 20
             ),
         });
     }
@@ -64,7 +65,7 @@ pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
     if words.iter().all(|word| word.kind == WordKind::Symbol) {
         return Err(Trouble {
             line_offset: 0,
-            reason: "no SQL statement".to_owned(),
+            reason: "not an SQL statement".to_owned(),
         });
     }
     Ok(words)
@@ -154,7 +155,7 @@ pub fn trouble(sql: &str, at: usize, message: &str) -> Trouble {
         reason.push_str(&format!(" (near {near})"));
     }
     if has_psql_variable(sql) {
-        reason.push_str("; psql's :variables are not filled in here: lint what psql would send");
+        reason.push_str("; psql :variables are not substituted, so lint the SQL that psql would send");
     }
     match first_lookalike(sql) {
         Some((line_offset, cause)) => Trouble {

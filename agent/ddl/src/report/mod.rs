@@ -25,7 +25,7 @@ fn remarks_of(file: &JudgedFile) -> Vec<Remark> {
         .filter_map(|judged| match &judged.statement.act {
             Act::Meta(command) => Some(Remark {
                 line: judged.statement.line,
-                message: format!("{command} is a command to psql; what it runs was not read"),
+                message: format!("{command} is a psql meta-command; the SQL that it runs was not checked"),
             }),
             _ => None,
         });
@@ -120,7 +120,7 @@ fn statement_text(out: &mut String, file: &JudgedFile, judged: &Judged) {
     if !locks.is_empty() {
         let _ = writeln!(out, "  locks: {}", locks.join(", "));
     }
-    for (what, relations) in [("rewrites", &verdict.rewrites), ("reads whole", &verdict.scans)] {
+    for (what, relations) in [("rewrites", &verdict.rewrites), ("scans", &verdict.scans)] {
         let names: Vec<String> = relations.iter().map(Name::shown).collect();
         if !names.is_empty() {
             let _ = writeln!(out, "  {what}: {}", names.join(", "));
@@ -247,7 +247,7 @@ pub fn sarif(files: &[JudgedFile]) -> Value {
         ("unread", "A file or a statement that could not be read"),
         (
             "not-judged",
-            "What was not judged: what psql runs, or what takes a migration back",
+            "SQL that was not checked: psql meta-commands and down migrations",
         ),
     ] {
         known.push(json!({"id": id, "name": id, "shortDescription": {"text": what}}));

@@ -14,14 +14,13 @@ pub enum Unreadable {
     )]
     NotUtf8 { line: usize, offset: usize, byte: u8 },
     #[error(
-        "line {line}: a zero byte: this is no SQL text (a custom-format dump? pg_restore -f - turns one into SQL)"
+        "line {line}: found a zero byte, so the file is not SQL text; convert a custom-format dump with pg_restore -f -"
     )]
     Binary { line: usize },
-    #[error("its byte order mark says UTF-16, but its bytes are not; save the file as UTF-8")]
+    #[error("the file has a UTF-16 byte order mark but is not valid UTF-16; save the file as UTF-8")]
     NotUtf16,
     #[error(
-        "it has more than {BYTES_MAX} bytes: a dump of data, not a change of a schema; give the schema's part of it (pg_dump \
-         --schema-only)"
+        "the file is larger than {} MB; if it is a dump, omit the data (pg_dump --schema-only)", BYTES_MAX >> 20
     )]
     TooLong,
 }

@@ -32,22 +32,22 @@ const MARKS: [Marks; 11] = [
     Marks {
         known: &["+goose up", "+goose down"],
         off: &["+goose no transaction"],
-        said: " goose runs the file in a transaction unless it says `-- +goose NO TRANSACTION`.",
+        said: " goose runs the file in a transaction unless it contains `-- +goose NO TRANSACTION`.",
     },
     Marks {
         known: &["migrate:up", "migrate:down"],
         off: &["migrate:up transaction:false"],
-        said: " dbmate runs the file in a transaction unless it says `-- migrate:up transaction:false`.",
+        said: " dbmate runs the file in a transaction unless it contains `-- migrate:up transaction:false`.",
     },
     Marks {
         known: &["+migrate up", "+migrate down"],
         off: &["+migrate up notransaction"],
-        said: " sql-migrate runs the file in a transaction unless it says `-- +migrate Up notransaction`.",
+        said: " sql-migrate runs the file in a transaction unless it contains `-- +migrate Up notransaction`.",
     },
     Marks {
         known: &["create above / drop below"],
         off: &["tern: disable-tx"],
-        said: " tern runs the file in a transaction unless it says `---- tern: disable-tx ----`.",
+        said: " tern runs the file in a transaction unless it contains `---- tern: disable-tx ----`.",
     },
     Marks {
         known: &["up migration", "down migration"],
@@ -57,12 +57,12 @@ const MARKS: [Marks; 11] = [
     Marks {
         known: &["liquibase formatted sql"],
         off: &[],
-        said: " Liquibase runs each changeset in a transaction unless it says runInTransaction:false.",
+        said: " Liquibase runs each changeset in a transaction unless it sets runInTransaction:false.",
     },
     Marks {
         known: &["! previous:", "! hash:"],
         off: &["! no-transaction"],
-        said: " graphile-migrate runs the file in a transaction unless it says `--! no-transaction`.",
+        said: " graphile-migrate runs the file in a transaction unless it contains `--! no-transaction`.",
     },
     Marks {
         known: &["//@undo"],
@@ -77,7 +77,7 @@ const MARKS: [Marks; 11] = [
     Marks {
         known: &["depends:"],
         off: &["transactional: false"],
-        said: " yoyo runs the file in a transaction unless it says `-- transactional: false`.",
+        said: " yoyo runs the file in a transaction unless it contains `-- transactional: false`.",
     },
     Marks {
         known: &["> statement-breakpoint"],
@@ -132,24 +132,24 @@ fn by_name(path: &str) -> Option<Runner> {
     let (holds, said) = if numbered && file == "up.sql" {
         (
             Holds::Always,
-            " Diesel runs the file in a transaction unless metadata.toml beside it says run_in_transaction = false.",
+            " Diesel runs the file in a transaction unless its metadata.toml sets run_in_transaction = false.",
         )
     } else if numbered && file == "migration.sql" {
         (
             Holds::Several,
-            " Prisma before 7.4 sends the file as a whole, which is one transaction, and later versions do where they cannot read it: give \
-             the statement a migration of its own.",
+            " Prisma runs the file as one transaction before 7.4, and in later versions if it cannot parse the file: move the \
+             statement to a separate migration.",
         )
     } else if file.ends_with(".up.sql") {
         (
             Holds::Several,
-            " The file is sent as a whole, which is one transaction: give the statement a file of its own (with sqlx also \
-             `-- no-transaction` on its first line).",
+            " The file is sent as a whole and runs as one transaction: move the statement to a separate file (with sqlx, also \
+             put `-- no-transaction` on the first line).",
         )
     } else if versioned {
         (
             Holds::Mixed,
-            " Flyway runs the file in a transaction unless all of it is CONCURRENTLY: give the statement a file of its own.",
+            " Flyway runs the file in a transaction unless every statement uses CONCURRENTLY: move the statement to a separate file.",
         )
     } else {
         return None;

@@ -109,7 +109,7 @@ impl<'a> Splitter<'a> {
                         self.comment(self.at + 2, end - 2, reading.is_some());
                         self.go(end);
                     }
-                    None => return self.unended("a comment", reading),
+                    None => return self.unended("comment", reading),
                 }
                 continue;
             }
@@ -152,15 +152,15 @@ impl<'a> Splitter<'a> {
             let end = match byte {
                 b'\'' => match quoted(self.rest(), b'\'', self.escapes()) {
                     Some(length) => self.at + length,
-                    None => return self.unended("a string", reading),
+                    None => return self.unended("quoted string", reading),
                 },
                 b'"' => match quoted(self.rest(), b'"', false) {
                     Some(length) => self.at + length,
-                    None => return self.unended("a quoted name", reading),
+                    None => return self.unended("quoted identifier", reading),
                 },
                 b'$' if !self.word_before() => match dollar_quoted(self.rest()) {
                     Dollar::Quotation(length) => self.at + length,
-                    Dollar::Unended => return self.unended("a dollar quotation", reading),
+                    Dollar::Unended => return self.unended("dollar-quoted string", reading),
                     Dollar::None => self.at + 1,
                 },
                 byte if is_word(byte) => {

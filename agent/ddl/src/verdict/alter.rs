@@ -113,8 +113,8 @@ impl Judge<'_> {
             && parts.iter().any(|part| reaches_children(&part.action))
         {
             let message = format!(
-                "{table} has {children} partitions or children, and each is locked as it is. Every one of them has to \
-                 be free at the same time, and max_locks_per_transaction has to suffice."
+                "{table} has {children} partitions or child tables, and each is locked in the same mode. All locks must be \
+                 available at the same time, and max_locks_per_transaction must be high enough."
             );
             self.find(&table, "H60", Severity::Warning, message, String::new());
         }
@@ -138,7 +138,8 @@ impl Judge<'_> {
                     if !recipe.before.is_empty()
                         && !others.all(|(other, ..)| leaves_alone(&other.action, &recipe.columns))
                     {
-                        why_not = Some("its actions build on one another: make them statements of their own");
+                        why_not =
+                            Some("its actions depend on each other, so split them into separate statements");
                     }
                     whole.before.extend(recipe.before.iter().cloned());
                     whole.actions.extend(recipe.actions.iter().cloned());
@@ -150,11 +151,11 @@ impl Judge<'_> {
         if self.at.in_transaction {
             why_not = Some(IN_TRANSACTION);
         } else if if_exists {
-            why_not = Some("with IF EXISTS the table may not be there, and the safer form needs it");
+            why_not = Some("with IF EXISTS the table may not exist, and the safer form requires it");
         } else if self.only
             && self.catalog.descendants(table).len() + usize::from(self.catalog.partitioned(table)) > 0
         {
-            why_not = Some("with ONLY it says something else of a table with partitions or children");
+            why_not = Some("ONLY changes the meaning for a table with partitions or child tables");
         }
         if dangers.is_empty() {
             return;
@@ -183,8 +184,8 @@ impl Judge<'_> {
 
     fn client_break(&mut self, relation: &Name, what: &str, safe: String) {
         let message = format!(
-            "What is {what} is gone for every client that still uses the old name, at the moment of the commit. No \
-             deployment of a program is that quick."
+            "Clients that use the old name of the {what} object fail as soon as the change commits. An application cannot be \
+             deployed at the same instant."
         );
         self.danger(relation, "H14", message, safe);
     }
@@ -194,8 +195,8 @@ impl Judge<'_> {
             TableAction::AddColumn { column, .. } => self.add_column(table, column),
             TableAction::DropColumn { column, .. } => {
                 let message = format!(
-                    "Clients that still name {column} fail at once, indexes and views on it die with it, and its data \
-                     cannot be brought back. The lock itself is short."
+                    "Clients that still use {column} fail immediately, dependent indexes and views are dropped, and the data \
+                     is lost. The lock is brief."
                 );
                 self.danger(table, "H13", message, String::new());
                 let parents: Vec<Name> = self
@@ -223,8 +224,8 @@ impl Judge<'_> {
             TableAction::SetIdentity { column, restart } => {
                 if *restart {
                     let message = format!(
-                        "The identity of {column} starts again under a lock that stops reads and writes. Numbers that \
-                         are in use may be given out a second time."
+                        "The identity sequence of {column} restarts under a lock that blocks reads and writes. It may generate \
+                         values that are already in use."
                     );
                     self.find(table, "H72", Severity::Warning, message, String::new());
                 }
@@ -232,9 +233,8 @@ impl Judge<'_> {
             }
             TableAction::SetNotNull(column) => self.set_not_null(table, column),
             TableAction::DropNotNull(column) => {
-                let message = format!(
-                    "Clients that were promised a value in {column} may now read NULL. The lock itself is short."
-                );
+                let message =
+                    format!("Clients that expect a value in {column} may now read NULL. The lock is brief.");
                 self.find(table, "H22", Severity::Advice, message, String::new());
                 Effect::brief(AccessExclusive)
             }
@@ -246,7 +246,7 @@ impl Judge<'_> {
             } => self.set_type(table, column, ty, collation.as_deref(), using.as_ref(), &part.sql),
             TableAction::SetExpression { column, value } => {
                 let message = format!(
-                    "A new expression for {column} writes the whole table anew while nobody can read or write it."
+                    "Changing the expression of {column} rewrites the table while reads and writes are blocked."
                 );
                 let safe = self.column_with_value(table, column, value);
                 self.danger(table, "H31", message, safe);
@@ -274,8 +274,8 @@ impl Judge<'_> {
             }
             TableAction::Trigger => {
                 let message = format!(
-                    "Writes to {table} wait, behind it and behind whatever it waits for; reads do not. What the trigger \
-                     kept true is no longer kept, or newly is."
+                    "Writes to {table} are blocked while the statement waits for or holds its lock; reads are not. Enabling or \
+                     disabling a trigger changes which rules are enforced."
                 );
                 self.find(table, "H54", Severity::Warning, message, String::new());
                 Effect::brief(ShareRowExclusive)
@@ -287,7 +287,7 @@ impl Judge<'_> {
             TableAction::RenameConstraint { .. } => Effect::brief(AccessExclusive),
             TableAction::RenameColumn { from, to } => {
                 let safe = format!(
-                    "{SIDE_BY_SIDE}\n-- By hand: a view serves both names while programs move over.\n\
+                    "{SIDE_BY_SIDE}\n-- Manually: a view provides both names while applications migrate.\n\
                      CREATE VIEW {} AS SELECT *, {} AS {} FROM {table};",
                     table.beside(identifier::with_suffix(&table.name, &format!("_with_{to}"))),
                     quote(from),
@@ -298,7 +298,7 @@ impl Judge<'_> {
             }
             TableAction::Rename(to) => {
                 let safe = format!(
-                    "{SIDE_BY_SIDE}\n-- By hand: the new name first, as a view that takes writes; the table itself keeps its name.\n\
+                    "{SIDE_BY_SIDE}\n-- Manually: create an updatable view with the new name; the table keeps its name.\n\
                      CREATE VIEW {} AS SELECT * FROM {table};",
                     table.beside(to.clone())
                 );
@@ -317,11 +317,11 @@ impl Judge<'_> {
             } => self.detach(table, child, *concurrently, *finalize),
             TableAction::SetLogged(_) | TableAction::SetAccessMethod(_) | TableAction::SetTablespace(_) => {
                 let message = format!(
-                    "All of {table} is copied to a new file while nobody can read or write it, and the copy goes \
-                     through the WAL."
+                    "All of {table} is copied to a new file while reads and writes are blocked, and the copy is written to \
+                     WAL."
                 );
                 let safe = format!(
-                    "-- A new table beside it, filled in batches and swapped in one short transaction.\n\
+                    "-- Create a new table, fill it in batches, and swap the tables in one short transaction.\n\
                      CREATE TABLE {} (LIKE {table} INCLUDING ALL);",
                     table.beside(identifier::with_suffix(&table.name, "_new"))
                 );
@@ -339,8 +339,8 @@ impl Judge<'_> {
 
     fn short(&mut self, table: &Name) {
         let message = format!(
-            "It needs {table} alone, for an instant: but it queues behind the longest transaction, and everybody else \
-             queues behind it."
+            "The statement needs a brief ACCESS EXCLUSIVE lock on {table}, and other queries queue behind it while it waits \
+             for running transactions."
         );
         self.find(
             table,

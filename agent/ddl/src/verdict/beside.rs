@@ -64,11 +64,12 @@ impl Judge<'_> {
             let not_null = if full && not_null { " NOT NULL" } else { "" };
             steps.push(self.alter(table, &[format!("{add}{default}{not_null}")]));
             if !full && full_at_last {
-                steps.push("-- fill it in batches, each committed; then:".to_owned());
+                steps.push("-- backfill in batches, each committed; then:".to_owned());
             }
         }
         if domain.is_some() {
-            steps.push("-- and the rule of the domain as a CHECK, NOT VALID, then VALIDATE".to_owned());
+            steps
+                .push("-- add the domain's constraint as a CHECK ... NOT VALID, then VALIDATE it".to_owned());
         }
         // A primary key makes its column NOT NULL on its own way.
         let primary = column
@@ -129,7 +130,7 @@ impl Judge<'_> {
         let collation = collation.map_or_else(String::new, |collation| format!(" COLLATE {collation}"));
         let mut steps = vec![
             SIDE_BY_SIDE.to_owned(),
-            "-- By hand:".to_owned(),
+            "-- Manually:".to_owned(),
             self.alter(
                 table,
                 &[format!(

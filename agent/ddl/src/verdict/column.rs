@@ -37,13 +37,13 @@ impl Judge<'_> {
             let rewrite = match self.volatility(default) {
                 Default::Steady => None,
                 Default::Volatile => Some(format!(
-                    "{} gives every row its own value, so the whole table and all its indexes are written anew while \
-                     nobody can read or write it.",
+                    "{} is evaluated for each row, so the table and all its indexes are rewritten while reads and writes are \
+                     blocked.",
                     default.sql
                 )),
                 Default::Unknown(function) => Some(format!(
-                    "Whether {function}() is volatile is not known here. If it is (the default for functions), the \
-                     whole table is written anew while nobody can read or write it."
+                    "The volatility of {function}() is unknown. If it is volatile (the default for functions), the table is \
+                     rewritten while reads and writes are blocked."
                 )),
             };
             if let Some(message) = rewrite {
@@ -55,16 +55,16 @@ impl Judge<'_> {
         match &column.generated {
             _ if ty.is_serial() || column.generated == Some(Generated::Identity) => {
                 fills = true;
-                let message = "Every row gets its number from a sequence, so the whole table is written anew while nobody can \
-                     read or write it. A plain column with a default afterwards costs nothing.".to_string();
+                let message = "Every row gets a value from a sequence, so the table is rewritten while reads and writes are \
+                    blocked. Adding a plain column and then setting a default avoids the rewrite.".to_string();
                 dangers.push(("H04", message));
                 effect = Effect::rewriting();
             }
             Some(Generated::Stored(_)) => {
                 fills = true;
                 let message = format!(
-                    "The value of {name} is computed and stored for every row: the whole table is written anew while \
-                     nobody can read or write it."
+                    "The value of {name} is computed and stored for every row, so the table is rewritten while reads and \
+                     writes are blocked."
                 );
                 dangers.push(("H05", message));
                 effect = Effect::rewriting();
@@ -75,21 +75,20 @@ impl Judge<'_> {
         if let Some(domain) = self.catalog.domain_of(ty) {
             if domain.constrained {
                 let message = format!(
-                    "{ty} is a domain with constraints: PostgreSQL writes the whole table anew to check them, while \
-                     nobody can read or write it."
+                    "{ty} is a domain with constraints, so PostgreSQL rewrites the table to check them while reads and writes \
+                     are blocked."
                 );
                 dangers.push(("H11", message));
                 effect = Effect::rewriting();
             }
         } else if !self.catalog.complete && !is_built_in(ty) && !ty.array {
             let message = format!(
-                "{ty} is not known here. If it is a domain with a constraint, the whole table is written anew: --schema \
-                 would tell."
+                "Type {ty} is unknown. If it is a domain with a constraint, the table is rewritten. Use --schema to check."
             );
             self.find(table, "H11", Severity::Advice, message, String::new());
         }
         if ty.base == "json" {
-            let message = "json has no equality: SELECT DISTINCT, GROUP BY and UNION over this table will fail. jsonb has."
+            let message = "Type json has no equality operator, so SELECT DISTINCT, GROUP BY and UNION on this column fail. Use jsonb."
                 .to_owned();
             let safe = format!("ALTER TABLE {table} ADD COLUMN {} jsonb;", quote(name));
             self.find(table, "H12", Severity::Warning, message, safe);
@@ -100,21 +99,22 @@ impl Judge<'_> {
                     if !fills || matches!(column.generated, Some(Generated::Virtual(_))) =>
                 {
                     let message = format!(
-                        "Every row is looked at under a lock that stops reads and writes, and the first one makes it \
-                         fail: {name} has no default."
+                        "Column {name} has no default, so the NOT NULL check, which blocks reads and writes, fails if the \
+                         table has any rows."
                     );
                     dangers.push(("H02", message));
                     effect.scan = true;
                 }
                 ConstraintKind::Check(_) => {
                     let message =
-                        "The CHECK is tested on every row while nobody can read or write the table."
+                        "The CHECK constraint is validated against every row while reads and writes are blocked."
                             .to_owned();
                     dangers.push(("H07", message));
                     effect.scan = true;
                 }
                 ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
-                    let message = "Its index is built while nobody can read or write the table.".to_owned();
+                    let message =
+                        "The constraint's index is built while reads and writes are blocked.".to_owned();
                     dangers.push(("H08", message));
                     effect.scan = true;
                 }
@@ -123,16 +123,16 @@ impl Judge<'_> {
                     self.lock(&parent, ShareRowExclusive);
                     if fills {
                         let message = format!(
-                            "Every row refers to {parent} at once: both tables are checked while nobody can read or \
-                             write {table} or write {parent}."
+                            "Every row immediately references {parent}, and validation blocks reads and writes on {table} and \
+                             writes on {parent}."
                         );
                         dangers.push(("H10", message));
                         effect.scan = true;
                         self.scan_for_foreign_key(table, &parent);
                     } else {
                         let message = format!(
-                            "It locks two tables, {table} and {parent}, and waits for the second while holding the \
-                             first. Two changes that lock them in different orders deadlock."
+                            "The statement holds a lock on {table} while waiting for {parent}. It can deadlock with a \
+                             transaction that locks them in the opposite order."
                         );
                         self.find(table, "H09", Severity::Warning, message, String::new());
                     }
@@ -149,8 +149,8 @@ impl Judge<'_> {
         }
         if let Some(publication) = self.catalog.publication_of(table).map(str::to_owned) {
             let message = format!(
-                "{table} is published by {publication}: until the subscriber has {name} too, its replication stops. Add \
-                 the column there first."
+                "{table} is published by {publication}, and replication stops until the subscriber also has column {name}. Add \
+                 the column on the subscriber first."
             );
             self.find(table, "H79", Severity::Warning, message, String::new());
         }
@@ -171,8 +171,8 @@ impl Judge<'_> {
         let mut effect = Effect::scanning(AccessExclusive);
         if not_valid && self.at.version >= 18 {
             let message = format!(
-                "{column} has a NOT NULL that is not valid yet, and this validates it under a lock that stops reads \
-                 and writes. VALIDATE does it under one that does not."
+                "The statement validates the existing NOT NULL constraint on {column} while reads and writes are blocked. \
+                 VALIDATE CONSTRAINT does not block them."
             );
             let name = known
                 .and_then(|known| {
@@ -190,9 +190,8 @@ impl Judge<'_> {
                 self.alter(table, &[format!("VALIDATE CONSTRAINT {}", quote(&name))]),
             );
         } else {
-            let message = format!(
-                "Every row of {table} is read while nobody can read or write it, to see that {column} has no NULL."
-            );
+            let message =
+                format!("{table} is scanned for NULL values in {column} while reads and writes are blocked.");
             let recipe = self.not_null(table, column);
             self.danger(table, "H17", message, self.statements(table, &recipe).join("\n"));
             effect.instead = Instead::Recipe(recipe);

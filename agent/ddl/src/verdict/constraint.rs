@@ -14,8 +14,7 @@ impl Judge<'_> {
             ConstraintKind::Check(_) => {
                 if constraint.not_enforced {
                     let message =
-                        "A constraint that is not enforced checks nothing, and a CHECK like that cannot be \
-                                   validated later."
+                        "A NOT ENFORCED constraint checks nothing, and such a CHECK constraint cannot be validated later."
                             .to_owned();
                     self.find(table, "H34", Severity::Advice, message, String::new());
                     return Effect::brief(AccessExclusive);
@@ -23,7 +22,7 @@ impl Judge<'_> {
                 if constraint.not_valid {
                     return Effect::brief(AccessExclusive);
                 }
-                let message = format!("Every row of {table} is tested while nobody can read or write it.");
+                let message = format!("Every row of {table} is checked while reads and writes are blocked.");
                 Effect {
                     instead: self.with_recipe(table, "H33", message, constraint),
                     ..Effect::scanning(AccessExclusive)
@@ -38,7 +37,7 @@ impl Judge<'_> {
                     return Effect::brief(AccessExclusive);
                 }
                 let message = format!(
-                    "Every row of {table} is read while nobody can read or write it, to see that {column} has no NULL."
+                    "{table} is scanned for NULL values in {column} while reads and writes are blocked."
                 );
                 let mut instead = self.with_recipe(table, "H21", message, constraint);
                 if self.at.version < 18 {
@@ -58,8 +57,8 @@ impl Judge<'_> {
                 if constraint.not_valid || constraint.not_enforced {
                     if by_parts && constraint.not_valid && self.at.version < 18 {
                         let message = format!(
-                            "{table} is partitioned, and before PostgreSQL 18 it refuses a foreign key that is NOT \
-                             VALID. Add it to each partition NOT VALID, validate, then to the parent."
+                            "{table} is partitioned and does not support NOT VALID foreign keys before PostgreSQL 18. Add the \
+                             key to each partition as NOT VALID, validate it, then add it to the parent."
                         );
                         let safe = self.foreign_key_by_parts(table, constraint).join("\n");
                         self.danger(table, "H37", message, safe);
@@ -67,15 +66,15 @@ impl Judge<'_> {
                     return Effect::brief(ShareRowExclusive);
                 }
                 let message = format!(
-                    "Every row of {table} is looked up in {parent} while nobody can write either table; both queue \
-                     behind any open transaction first."
+                    "Every row of {table} is checked against {parent} while writes to both tables are blocked; both locks \
+                     first wait for open transactions."
                 );
                 self.scan_for_foreign_key(table, &parent);
                 let instead = if by_parts {
                     let safe = self.foreign_key_by_parts(table, constraint).join("\n");
                     self.danger(table, "H36", message, safe);
                     Instead::Nothing(
-                        "before PostgreSQL 18 a partitioned table refuses a foreign key that is NOT VALID",
+                        "partitioned tables do not support NOT VALID foreign keys before PostgreSQL 18",
                     )
                 } else {
                     self.with_recipe(table, "H36", message, constraint)
@@ -93,11 +92,11 @@ impl Judge<'_> {
             },
             ConstraintKind::Exclude { .. } => {
                 let message = format!(
-                    "Its index is built while nobody can read or write {table}, and there is no way to build one \
-                     beside it. A new table with the constraint, or a trigger, is the way round."
+                    "The index of an exclusion constraint cannot be built concurrently, so the build blocks reads and writes \
+                     on {table}. Use a new table with the constraint, or a trigger."
                 );
                 let safe = format!(
-                    "CREATE TABLE {} (LIKE {table} INCLUDING ALL); -- the constraint on this one; fill it in batches, swap",
+                    "CREATE TABLE {} (LIKE {table} INCLUDING ALL); -- add the constraint, fill in batches, then swap the tables",
                     table.beside(identifier::with_suffix(&table.name, "_new"))
                 );
                 self.danger(table, "H44", message, safe);
@@ -121,7 +120,7 @@ impl Judge<'_> {
     }
 
     fn build(&mut self, table: &Name, constraint: &Constraint) -> Effect {
-        let message = format!("The index of the constraint is built while nobody can read or write {table}.");
+        let message = format!("Building the constraint's index blocks reads and writes on {table}.");
         let (safe, instead) = match self.key(table, constraint) {
             Ok(recipe) => (self.statements(table, &recipe), Instead::Recipe(recipe)),
             Err(why) if self.catalog.partitioned(table) => {
@@ -145,8 +144,8 @@ impl Judge<'_> {
             .map(|index| index.keys.clone());
         let (Some(known), Some(keys)) = (known, keys) else {
             let message =
-                "If a column of the index may be NULL, every row is read while nobody can read or write the \
-                           table. Make the columns NOT NULL first; --schema would tell."
+                "If an indexed column is nullable, the table is scanned while reads and writes are blocked. Make the columns \
+                 NOT NULL first, or use --schema to check."
                     .to_owned();
             self.find(table, "H43", Severity::Warning, message, String::new());
             return Effect::brief(AccessExclusive);
@@ -160,7 +159,7 @@ impl Judge<'_> {
             return Effect::brief(AccessExclusive);
         }
         let message = format!(
-            "{} may be NULL, so every row is read while nobody can read or write the table.",
+            "{} may be NULL, so the table is scanned while reads and writes are blocked.",
             nullable.join(", ")
         );
         let mut safe = Vec::new();
@@ -192,7 +191,7 @@ impl Judge<'_> {
         if !indexed {
             let list = columns.join(", ");
             let message = format!(
-                "No index begins with {list}: each DELETE or change of a key in the parent reads all of {table}."
+                "No index begins with {list}, so each DELETE or key update in the referenced table scans {table}."
             );
             let safe = if self.catalog.partitioned(table) {
                 let name = self
@@ -230,8 +229,8 @@ impl Judge<'_> {
         {
             self.lock(&parent, AccessExclusive);
             let message = format!(
-                "It needs {table} and {parent} alone: reads and writes of both wait, behind it and behind whatever it \
-                 waits for."
+                "The statement needs ACCESS EXCLUSIVE locks on {table} and {parent}, and blocks reads and writes on both while \
+                 it waits for or holds them."
             );
             let safe = format!(
                 "SET lock_timeout = '100ms';\nBEGIN;\nLOCK TABLE {parent} IN ACCESS EXCLUSIVE MODE;\nALTER TABLE {table} \
@@ -241,8 +240,8 @@ impl Judge<'_> {
             self.danger(table, "H39", message, safe);
         } else if looks_like_key {
             let message = format!(
-                "{name} looks like a foreign key: dropping one needs the table it refers to alone too. --schema would \
-                 tell which."
+                "{name} looks like a foreign key, and dropping one also takes an ACCESS EXCLUSIVE lock on the referenced \
+                 table. Use --schema to identify that table."
             );
             self.find(table, "H39", Severity::Warning, message, String::new());
         }
@@ -257,8 +256,8 @@ impl Judge<'_> {
         match enforced {
             Some(true) => {
                 let message = format!(
-                    "To enforce {name} again, every row is checked while nobody can read or write {table}. A new \
-                     constraint, NOT VALID and then validated, stops nobody."
+                    "Enforcing {name} again checks every row of {table} while reads and writes are blocked. To avoid this, add \
+                     a new constraint as NOT VALID and then validate it."
                 );
                 let found = self.catalog.constraint(table, name).cloned();
                 let safe = found.map_or_else(String::new, |found| {
@@ -276,8 +275,9 @@ impl Judge<'_> {
                 if let Some(parent) = parent {
                     self.lock(&parent, AccessExclusive);
                 }
-                let message =
-                    format!("From here on {name} checks nothing, and to enforce it again checks every row.");
+                let message = format!(
+                    "Constraint {name} is no longer checked, and enforcing it again requires a table scan."
+                );
                 self.find(table, "H40", Severity::Warning, message, String::new());
                 Effect::brief(AccessExclusive)
             }
@@ -297,7 +297,7 @@ impl Judge<'_> {
 
     pub(super) fn not_in_transaction(&mut self, relation: &Name, what: &str) {
         let message = format!(
-            "{what} is refused inside a transaction. Give it a step of its own, outside of BEGIN and COMMIT.{}",
+            "{what} cannot run inside a transaction block. Run it separately, outside BEGIN and COMMIT.{}",
             self.at.runner
         );
         let severity = if self.at.doubt {

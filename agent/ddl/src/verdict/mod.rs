@@ -170,7 +170,7 @@ impl Judge<'_> {
         safe: String,
         why_not: Option<&str>,
     ) {
-        let refused = "CONCURRENTLY is refused in a transaction";
+        let refused = "CONCURRENTLY cannot run inside a transaction block";
         match why_not.or(self.at.in_transaction.then_some(refused)) {
             Some(why) => {
                 message.push_str(&left_as_it_is(why));
@@ -198,5 +198,5 @@ impl Judge<'_> {
 
 /// Said of a statement that would be replaced by a safer one if it were wholly understood.
 fn left_as_it_is(why: &str) -> String {
-    format!(" `--fix` and `pgctl ddl apply` leave it as it is: {why}.")
+    format!(" `--fix` and `pgctl ddl apply` leave the statement unchanged: {why}.")
 }

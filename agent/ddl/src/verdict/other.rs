@@ -46,7 +46,7 @@ impl Judge<'_> {
                 }
                 if *or_replace && (!self.catalog.complete || self.catalog.table(&view).is_some()) {
                     let message = format!(
-                        "If {view} is there, it is needed alone for an instant: its readers queue behind this."
+                        "If {view} exists, replacing it needs a brief ACCESS EXCLUSIVE lock, and queries on the view queue behind it."
                     );
                     self.find(&view, "H68", Severity::Advice, message, String::new());
                 }
@@ -61,14 +61,15 @@ impl Judge<'_> {
             Act::AlterSequence { sequence, what } => {
                 let sequence = self.catalog.resolve(sequence);
                 let (mode, finding) = match what {
-                    SequenceAct::Rename(_) => {
-                        (AccessExclusive, "renamed: clients of the old name fail at once")
-                    }
+                    SequenceAct::Rename(_) => (
+                        AccessExclusive,
+                        "renamed: clients that use the old name fail immediately",
+                    ),
                     SequenceAct::Other => (AccessExclusive, ""),
                     SequenceAct::OwnedBy(_) => (ShareRowExclusive, ""),
                     SequenceAct::Options => (
                         ShareRowExclusive,
-                        "changed: every nextval() of it waits for this to commit",
+                        "altered: calls to nextval() wait until the transaction commits",
                     ),
                 };
                 self.lock(&sequence, mode);
@@ -87,8 +88,8 @@ impl Judge<'_> {
                     self.lock(&relation, ShareRowExclusive);
                 }
                 let message = format!(
-                    "Writes to {table} wait, behind it and behind whatever it waits for; reads do not. From the commit \
-                     on, every write runs the trigger."
+                    "Writes to {table} are blocked while the statement waits for or holds its lock; reads are not. After the \
+                     commit, every write runs the trigger."
                 );
                 self.find(
                     &table,
@@ -111,8 +112,8 @@ impl Judge<'_> {
                     Severity::Advice
                 };
                 let message = format!(
-                    "{what} {name} needs {table} alone, for an instant: it queues behind the longest transaction, and \
-                     everybody else queues behind it."
+                    "{what} {name} needs a brief ACCESS EXCLUSIVE lock on {table}, and other queries queue behind it while it \
+                     waits for running transactions."
                 );
                 self.find(
                     &table,
@@ -136,8 +137,8 @@ impl Judge<'_> {
                 }
                 if *all_tables || !tables.is_empty() {
                     let message = format!(
-                        "{name} takes a lock on each table that VACUUM, VALIDATE and CREATE INDEX CONCURRENTLY wait for, \
-                         and from now on DDL on them has to reach the subscribers first."
+                        "Publication {name} takes a lock on each table that blocks VACUUM, VALIDATE and CREATE INDEX \
+                         CONCURRENTLY, and later DDL on these tables must be applied to the subscribers first."
                     );
                     self.say("H69", Severity::Warning, message, String::new());
                 }
@@ -178,8 +179,8 @@ impl Judge<'_> {
                 };
                 if let Some(function) = calls.iter().find(own) {
                     let message = format!(
-                        "What {function} does is not in the text: if it changes the schema or many rows, its locks, rewrites and \
-                         scans are not known here. `pgctl ddl plan` shows them on a copy of the schema."
+                        "The effects of {function} cannot be analyzed: if it changes the schema or many rows, its locks, \
+                         rewrites and scans are unknown. Use `pgctl ddl plan` to trace it on a copy of the schema."
                     );
                     self.say("H74", Severity::Advice, message, String::new());
                 }
@@ -203,8 +204,8 @@ impl Judge<'_> {
             Act::RenameSchema { from, to } => self.rename_schema(from, to),
             Act::EmptyTablespace { what, tablespace } => {
                 let message = format!(
-                    "All {what} in {tablespace} are locked at once, and copied one after the other. Until the last one is there nobody \
-                     can read or write any of them: move them one by one."
+                    "All {what} in {tablespace} are locked together and copied in turn. Reads and writes are blocked until the \
+                     last copy completes, so move them one by one."
                 );
                 self.say("H51", Severity::Danger, message, String::new());
                 self.verdict.rewrites.insert(Name::plain(tablespace));
@@ -212,7 +213,7 @@ impl Judge<'_> {
             }
             Act::Opaque { what } => {
                 let message = format!(
-                    "What {what} does is not in the text, so its locks, rewrites and scans are not known here. Write the \
+                    "The effects of {what} cannot be analyzed, so its locks, rewrites and scans are unknown. Write the \
                      statements out, or trace it on a copy of the schema."
                 );
                 self.say("H74", Severity::Warning, message, String::new());
@@ -230,8 +231,8 @@ impl Judge<'_> {
         };
         if !unused {
             let message = format!(
-                "Everything in {from} is {to}'s at the moment of the commit. Every client that still names {from}, or has it in its \
-                 search_path, fails from then on."
+                "Schema {from} becomes {to} at commit. Clients that still refer to {from}, directly or through search_path, \
+                 then fail."
             );
             self.say("H14", Severity::Danger, message, String::new());
         }
@@ -264,7 +265,7 @@ impl Judge<'_> {
             IndexAct::SetTablespace => {
                 self.lock(&index, AccessExclusive);
                 let message =
-                    format!("{index} is copied while nobody can use it, nor plan a query on its table.");
+                    format!("Copying {index} blocks use of the index and query planning on its table.");
                 let safe = format!("REINDEX (CONCURRENTLY, TABLESPACE new_space) INDEX {index};");
                 self.danger(&index, "H51", message, safe);
                 self.rewrite(&index);
@@ -313,8 +314,7 @@ impl Judge<'_> {
             self.lock(index, AccessExclusive);
         }
         let message = format!(
-            "Until the index of {subject} is built again nobody can write its table, and queries that would use the \
-             index cannot even be planned."
+            "Reindexing {subject} blocks writes to the table and the planning of queries that would use the index."
         );
         let word = match target {
             ReindexTarget::Index => "index",
@@ -329,15 +329,15 @@ impl Judge<'_> {
             .flat_map(|known| &known.constraints)
             .any(|constraint| matches!(constraint.kind, ConstraintKind::Exclude { .. }));
         let why_not = if target == ReindexTarget::Database || subject.name.starts_with("pg_") {
-            Some("CONCURRENTLY leaves out the system's own tables")
+            Some("CONCURRENTLY skips system catalogs")
         } else if excludes {
-            Some("CONCURRENTLY leaves out the index of an EXCLUDE constraint")
+            Some("CONCURRENTLY skips the index of an EXCLUDE constraint")
         } else if self.at.fix_version < 14
             && table
                 .as_ref()
                 .is_some_and(|table| self.catalog.partitioned(table))
         {
-            Some("before PostgreSQL 14 CONCURRENTLY is refused on a partitioned table")
+            Some("CONCURRENTLY on a partitioned table requires PostgreSQL 14")
         } else {
             None
         };
@@ -360,7 +360,7 @@ impl Judge<'_> {
             }
             self.lock(&table, AccessExclusive);
             self.rewrite(&table);
-            let message = format!("{command} writes all of {table} anew while nobody can read or write it.");
+            let message = format!("{command} rewrites {table} while reads and writes are blocked.");
             let safe = format!(
                 "-- outside of the database, with the extension pg_repack: pg_repack --table={table}\nVACUUM (ANALYZE) {table};"
             );
@@ -368,7 +368,7 @@ impl Judge<'_> {
         }
         if tables.is_empty() && !concurrently {
             let message = format!(
-                "{command} without a table works through the whole database, one table after the other closed to everybody."
+                "{command} without a table name processes the whole database, blocking reads and writes on each table in turn."
             );
             self.say("H50", Severity::Danger, message, String::new());
         }
@@ -398,7 +398,7 @@ impl Judge<'_> {
                 self.lock(relation, AccessExclusive);
             }
             let message = format!(
-                "All rows of {table}{} are gone, and everybody waits while it happens.",
+                "All rows of {table}{} are deleted while reads and writes are blocked.",
                 if cascade {
                     " and of every table that refers to it"
                 } else {
@@ -430,8 +430,7 @@ impl Judge<'_> {
             self.rewrite(&view);
         }
         if !with_data {
-            let message =
-                format!("{view} is empty from here on, and whoever reads it fails until it is refreshed.");
+            let message = format!("{view} is emptied, and queries on it fail until it is refreshed.");
             self.danger(&view, "H67", message, String::new());
             return;
         }
@@ -441,9 +440,9 @@ impl Judge<'_> {
             .indexes_of(&view)
             .any(|(_, index)| index.unique && index.predicate.is_none() && index.expressions.is_empty());
         let message = format!(
-            "Nobody can read {view} until its query has run. CONCURRENTLY lets them read the old rows meanwhile; it needs \
-             a unique index on columns{}.",
-            if unique { ", which is there" } else { "" }
+            "Reads of {view} are blocked until the refresh completes. CONCURRENTLY keeps the old rows readable, but requires a \
+             unique index on plain columns{}.",
+            if unique { ", which exists" } else { "" }
         );
         let safe =
             concurrently_done(&statement.sql, "view").map_or_else(String::new, |sql| format!("{sql};"));
@@ -464,7 +463,7 @@ impl Judge<'_> {
         };
         let domain = &self.catalog.resolve_type(domain);
         if let DomainAct::Rename(_) | DomainAct::SetSchema(_) = what {
-            let message = format!("Clients that still use the old name of {domain} fail at once.");
+            let message = format!("Clients that still use the old name of {domain} fail immediately.");
             self.danger(domain, "H65", message, String::new());
         }
         if !scans || self.catalog.fresh(domain) {
@@ -483,20 +482,20 @@ impl Judge<'_> {
                 DomainAct::AddConstraint { name, body, .. } => {
                     let name = quote(&name.clone().unwrap_or_else(|| format!("{}_check", domain.name)));
                     format!(
-                        "ALTER DOMAIN {domain} ADD CONSTRAINT {name} {body} NOT VALID;\n-- off-peak, for it still stops writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {name};"
+                        "ALTER DOMAIN {domain} ADD CONSTRAINT {name} {body} NOT VALID;\n-- run off-peak, because validation still blocks writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {name};"
                     )
                 }
                 _ => format!(
-                    "ALTER DOMAIN {domain} ADD CONSTRAINT {0} CHECK (VALUE IS NOT NULL) NOT VALID;\n-- off-peak, for it still stops writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {0};",
+                    "ALTER DOMAIN {domain} ADD CONSTRAINT {0} CHECK (VALUE IS NOT NULL) NOT VALID;\n-- run off-peak, because validation still blocks writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {0};",
                     quote(&format!("{}_not_null", domain.name))
                 ),
             };
             let message = format!(
-                "Every table with a column of {domain} is read whole while nobody can write it{}.",
+                "Every table with a column of type {domain} is scanned while writes are blocked{}.",
                 if self.catalog.complete {
                     String::new()
                 } else {
-                    "; which ones, --schema would tell".to_owned()
+                    "; use --schema to list the tables".to_owned()
                 }
             );
             self.danger(domain, "H66", message, safe);
@@ -511,16 +510,16 @@ impl Judge<'_> {
         match what {
             TypeAct::RenameValue => {
                 let message =
-                    format!("Clients that still use the old name of that value of {name} fail at once.");
+                    format!("Clients that still use the old enum label of {name} fail immediately.");
                 self.danger(&name, "H65", message, String::new());
             }
             TypeAct::Rename(_) | TypeAct::SetSchema(_) => {
-                let message = format!("Clients that still use the old name of {name} fail at once.");
+                let message = format!("Clients that still use the old name of {name} fail immediately.");
                 self.danger(&name, "H65", message, String::new());
             }
             TypeAct::Attribute => {
                 let message = format!(
-                    "{name} changes for every table and function that uses it at once; typed tables are locked and rewritten."
+                    "Type {name} changes immediately for every table and function that uses it; typed tables are locked and rewritten."
                 );
                 self.find(&name, "H65", Severity::Warning, message, String::new());
             }
@@ -541,8 +540,8 @@ impl Judge<'_> {
         }
         if !filtered {
             let mut message = format!(
-                "Every row of {table} is changed in one transaction: each stays locked to its end, the standbys get it \
-                 all at once, and vacuum can clean nothing meanwhile."
+                "Every row of {table} is changed in one transaction, which locks the rows until it ends, sends a burst of WAL \
+                 to the standbys and holds back vacuum."
             );
             let safe = match statement.act {
                 Act::Delete { .. } => some_rows_deleted(&table),
@@ -551,7 +550,7 @@ impl Judge<'_> {
                         .to_owned(),
                     Err(why) => {
                         if !why.is_empty() {
-                            message.push_str(&format!(" In batches it would not be the same: {why}."));
+                            message.push_str(&format!(" Batching could change the result: {why}."));
                         }
                         String::new()
                     }
@@ -577,7 +576,7 @@ impl Judge<'_> {
                     Severity::Warning
                 };
                 let message = format!(
-                    "It stops {} of {table} until the transaction ends.",
+                    "The lock blocks {} on {table} until the transaction ends.",
                     mode.blocks()
                 );
                 self.find(
@@ -585,7 +584,7 @@ impl Judge<'_> {
                     "H73",
                     severity,
                     message,
-                    "SET lock_timeout = '100ms'; -- before it".to_owned(),
+                    "SET lock_timeout = '100ms'; -- before LOCK".to_owned(),
                 );
             }
         }

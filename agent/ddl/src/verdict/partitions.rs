@@ -54,27 +54,27 @@ impl Judge<'_> {
                 self.scan(&child);
             }
             let message = format!(
-                "Every row of {} is checked against the bound while nobody can read or write it{}. {}{}",
+                "Every row of {} is checked against the partition bound while reads and writes are blocked{}. {}{}",
                 if must_scan {
                     child.to_string()
                 } else {
                     "the default partition".to_owned()
                 },
                 if must_scan && default_scanned {
-                    ", and every row of the default partition too"
+                    ", as is every row of the default partition"
                 } else {
                     ""
                 },
                 if rows.is_some() {
-                    "A valid CHECK that says the same makes that unnecessary."
+                    "A valid CHECK constraint that implies the bound avoids the scan."
                 } else {
-                    "For DEFAULT, a hash, an expression or several columns no CHECK is known here that would make that \
-                     unnecessary."
+                    "For a default, hash, expression or multicolumn bound, pgctl cannot suggest a CHECK constraint that avoids \
+                     the scan."
                 },
                 if self.checks(&child).is_empty() {
                     ""
                 } else {
-                    " (None of those that it has was seen to say so; `pgctl ddl plan` lets a server tell.)"
+                    " (No existing CHECK constraint was found to imply the bound; `pgctl ddl plan` verifies this on a server.)"
                 }
             );
             let safe = rows.map_or_else(String::new, |rows| {
@@ -174,13 +174,13 @@ impl Judge<'_> {
             self.lock(&child, AccessExclusive);
             if concurrently && !possible {
                 let why = default.map_or_else(
-                    || "PostgreSQL knows DETACH ... CONCURRENTLY from 14 on".to_owned(),
+                    || "DETACH ... CONCURRENTLY requires PostgreSQL 14 or later".to_owned(),
                     |default| {
-                        format!("PostgreSQL refuses CONCURRENTLY where there is a default partition, and {default} is one")
+                        format!("CONCURRENTLY cannot be used because default partition {default} exists")
                     },
                 );
                 let message = format!(
-                    "{why}. Without it {table} is needed alone for an instant: wait for that only briefly."
+                    "{why}. A plain DETACH needs a brief ACCESS EXCLUSIVE lock on {table}, so set a short lock_timeout."
                 );
                 self.danger(table, "H58", message, at_once);
             } else if concurrently && self.at.in_transaction {
@@ -193,15 +193,15 @@ impl Judge<'_> {
             self.lock(default, AccessExclusive);
         }
         let mut message = format!(
-            "{table} and {child} are needed alone: every query on any partition waits behind this, and this behind \
-             the longest of them."
+            "The statement needs ACCESS EXCLUSIVE locks on {table} and {child}, and queries on all partitions queue behind it \
+             while it waits for running queries."
         );
         if !possible {
             self.danger(table, "H58", message, at_once);
             return Effect::brief(AccessExclusive);
         }
         message.push_str(
-            " CONCURRENTLY stops nobody, and leaves the bound as a CHECK on the table that is detached.",
+            " CONCURRENTLY does not block queries, and leaves the bound as a CHECK constraint on the detached table.",
         );
         let recipe = Recipe {
             actions: vec![format!("DETACH PARTITION {child} CONCURRENTLY")],

@@ -29,7 +29,7 @@ pub(super) enum Instead {
 }
 
 pub(super) const IN_TRANSACTION: &str =
-    "it is in a transaction, which would hold the locks of the safer form to its end as well";
+    "it is in a transaction, which would also hold the locks of the safer form until commit";
 
 impl Judge<'_> {
     /// `ALTER TABLE t ...;`, with ONLY where the statement says so.
@@ -101,10 +101,10 @@ impl Judge<'_> {
     /// Why there is no such way.
     pub(super) fn key(&mut self, table: &Name, constraint: &Constraint) -> Result<Recipe, &'static str> {
         let Some(parts) = key_parts(&constraint.body) else {
-            return Err("an index that is built beside the table cannot say all that the constraint says");
+            return Err("a concurrently built index cannot express all options of the constraint");
         };
         if self.catalog.partitioned(table) {
-            return Err("CONCURRENTLY is refused on a partitioned table");
+            return Err("CONCURRENTLY is not supported on a partitioned table");
         }
         let name = self.name_for(table, constraint);
         // The name may be that of a constraint which goes in the same statement: then the index takes it over with the constraint.

@@ -42,8 +42,8 @@ impl Judge<'_> {
                 }
                 self.lock(&parent, ShareRowExclusive);
                 let message = format!(
-                    "The new table's foreign key needs {parent} without writers, for an instant: it queues behind every \
-                     open transaction that wrote there, and all writes queue behind it."
+                    "The new table's foreign key needs a brief SHARE ROW EXCLUSIVE lock on {parent}, and writes queue behind \
+                     it while it waits for open write transactions."
                 );
                 let mark = if constraint.not_enforced {
                     "NOT ENFORCED"
@@ -55,7 +55,7 @@ impl Judge<'_> {
                     .as_ref()
                     .map_or_else(String::new, |name| format!("CONSTRAINT {} ", quote(name)));
                 let safe = format!(
-                    "-- the table without the key first, then, with a lock_timeout:\nALTER TABLE {own} ADD {named}{} {mark};",
+                    "-- create the table without the foreign key, then, with a lock_timeout:\nALTER TABLE {own} ADD {named}{} {mark};",
                     constraint.body
                 );
                 self.danger(&parent, "H61", message, safe);
@@ -71,12 +71,11 @@ impl Judge<'_> {
             }
             let message = match &default {
                 Some(default) => format!(
-                    "Every row of the default partition {default} is checked while nobody can read or write any \
-                     partition of {parent}."
+                    "Default partition {default} is scanned while reads and writes are blocked on all partitions of {parent}."
                 ),
                 None => format!(
-                    "It needs {parent} alone for an instant, and queries on every partition queue behind it. Made \
-                     standalone and attached, the table needs no such lock."
+                    "The statement needs a brief ACCESS EXCLUSIVE lock on {parent}, and queries on all partitions queue behind \
+                     it. To avoid this lock, create a standalone table and attach it."
                 ),
             };
             let bound = match act {
@@ -85,7 +84,7 @@ impl Judge<'_> {
             };
             let safe = format!(
                 "CREATE TABLE {own} (LIKE {parent} INCLUDING DEFAULTS INCLUDING CONSTRAINTS);\n-- with a default \
-                 partition: a valid CHECK on that which excludes the bound\nALTER TABLE {parent} ATTACH PARTITION {own} \
+                 partition: first give it a valid CHECK that excludes the bound\nALTER TABLE {parent} ATTACH PARTITION {own} \
                  {bound};"
             );
             let severity = if default.is_some() {
@@ -137,14 +136,14 @@ impl Judge<'_> {
             }
             if partitioned {
                 let message = format!(
-                    "{table} is partitioned, and CONCURRENTLY is refused there. An index ON ONLY the parent costs \
-                     nothing; build one CONCURRENTLY on each partition and attach it."
+                    "{table} is partitioned and does not support CONCURRENTLY. Create the index ON ONLY the parent, which is \
+                     instant, then build an index CONCURRENTLY on each partition and attach it."
                 );
                 self.danger(&table, "H47", message, by_parts);
             }
             if *if_not_exists {
-                let message = "A CREATE INDEX CONCURRENTLY that failed leaves an invalid index under this name, and IF NOT \
-                               EXISTS takes that for done. Look at pg_index.indisvalid, drop it, and build again."
+                let message = "A failed CREATE INDEX CONCURRENTLY leaves an invalid index with this name, and IF NOT EXISTS \
+                    then skips the build. Check pg_index.indisvalid, and drop and rebuild an invalid index."
                     .to_owned();
                 let safe = match index {
                     Some(index) => format!(
@@ -170,19 +169,19 @@ impl Judge<'_> {
             }
             if !(partitioned && *only) {
                 let message = format!(
-                    "Nobody can write {table} until the index is built. Built CONCURRENTLY it takes longer and stops \
-                     nobody."
+                    "Writes to {table} are blocked until the index is built. CONCURRENTLY takes longer but does not block \
+                     writes."
                 );
                 if partitioned {
-                    let why = "CONCURRENTLY is refused on a partitioned table";
+                    let why = "CONCURRENTLY is not supported on a partitioned table";
                     self.replaceable(&table, "H45", message, by_parts, Some(why));
                 } else {
                     let sql = without_if_not_exists(&statement.sql).unwrap_or_else(|| statement.sql.clone());
                     let safe =
                         concurrently_built(&sql, "index").map_or_else(String::new, |sql| format!("{sql};"));
                     // Whether the index is there is known only from the schema.
-                    let why = "with IF NOT EXISTS, CONCURRENTLY takes an invalid index for a good one (H77); --schema would \
-                               tell whether there is one";
+                    let why = "with IF NOT EXISTS, CONCURRENTLY would accept an existing invalid index (H77); use --schema to \
+                        check whether the index exists";
                     let why = (*if_not_exists && !self.catalog.complete).then_some(why);
                     self.replaceable(&table, "H45", message, safe, why);
                 }
@@ -199,7 +198,8 @@ impl Judge<'_> {
             })
             .map(|(name, _)| name.clone());
         if let Some(other) = duplicate {
-            let message = format!("{other} has the same columns already; each costs every write.");
+            let message =
+                format!("Index {other} already has the same columns, and each index slows down writes.");
             self.find(&table, "H80", Severity::Advice, message, String::new());
         }
     }
@@ -229,8 +229,8 @@ impl Judge<'_> {
                     .collect::<Vec<_>>()
                     .join(" ");
                 let message = format!(
-                    "Everything that uses {what} goes too: columns of its types with their data, indexes, defaults, views, each under \
-                     a lock that stops reads and writes of its table. Which ones, only the server knows."
+                    "All columns (with their data), indexes, defaults and views that depend on {what} are also dropped, under \
+                     locks that block reads and writes on their tables. Only the server can determine these objects."
                 );
                 self.say("H65", Severity::Danger, message, String::new());
             }
@@ -248,22 +248,21 @@ impl Judge<'_> {
                 }
                 DroppedKind::View => {
                     self.lock(&name, AccessExclusive);
-                    let message = format!("Clients that still read {name} fail at once.");
+                    let message = format!("Clients that still read {name} fail immediately.");
                     self.find(&name, "H68", Severity::Warning, message, String::new());
                 }
                 DroppedKind::Sequence => {
                     self.lock(&name, AccessExclusive);
                     if *cascade {
                         let message = format!(
-                            "Every column whose default is the next number of {name} loses it: from then on programs that rely \
-                             on it fail."
+                            "Column defaults that use sequence {name} are dropped, and applications that rely on them fail."
                         );
                         self.danger(&name, "H65", message, String::new());
                     }
                 }
                 DroppedKind::Type | DroppedKind::Domain => {
                     let message = format!(
-                        "{name} is gone for every client at once{}.",
+                        "Type {name} is dropped immediately for all clients{}.",
                         if *cascade {
                             ", and so is every column of that type"
                         } else {
@@ -274,14 +273,14 @@ impl Judge<'_> {
                 }
                 DroppedKind::Function if *cascade => {
                     let message = format!(
-                        "Every trigger, view and default that uses {name} goes too, each under a lock that stops reads \
-                         and writes of its table. Which ones, only the server knows."
+                        "All triggers, views and defaults that use {name} are also dropped, under locks that block reads and \
+                         writes on their tables. Only the server can determine these objects."
                     );
                     self.say("H55", Severity::Warning, message, String::new());
                 }
                 DroppedKind::Schema if *cascade => {
                     let message = format!(
-                        "Everything in {name} is dropped, table by table, all locks held to the end."
+                        "All objects in schema {name} are dropped, and all locks are held until the transaction ends."
                     );
                     let mut inside = self.catalog.in_schema(&name.name).peekable();
                     let unused = inside.peek().is_some() && inside.all(|table| self.catalog.fresh(table));
@@ -304,7 +303,7 @@ impl Judge<'_> {
             self.not_in_transaction(index, "DROP INDEX CONCURRENTLY");
         }
         if let Some(why) = self.not_concurrently(table.as_ref(), cascade) {
-            let message = format!("The server refuses this: {why}.");
+            let message = format!("PostgreSQL rejects this statement: {why}.");
             let safe = format!("SET lock_timeout = '100ms';\nDROP INDEX {index};");
             self.danger(index, "H48", message, safe);
         }
@@ -315,7 +314,7 @@ impl Judge<'_> {
         if table.is_some_and(|table| self.catalog.partitioned(table)) {
             Some("the index of a partitioned table cannot be dropped CONCURRENTLY")
         } else if cascade {
-            Some("CONCURRENTLY does not go with CASCADE")
+            Some("CONCURRENTLY cannot be combined with CASCADE")
         } else {
             None
         }
@@ -332,10 +331,10 @@ impl Judge<'_> {
             self.lock(index, AccessExclusive);
             let of = table
                 .as_ref()
-                .map_or_else(|| "its table".to_owned(), ToString::to_string);
+                .map_or_else(|| "the index's table".to_owned(), ToString::to_string);
             let message = format!(
-                "It needs {of} alone: reads and writes queue behind it, and it behind the longest transaction. \
-                 CONCURRENTLY stops nobody."
+                "The statement needs an ACCESS EXCLUSIVE lock on {of}, and reads and writes queue behind it while it waits for \
+                 running transactions. CONCURRENTLY does not block them."
             );
             let there = if if_exists { "IF EXISTS " } else { "" };
             let why_not = self.not_concurrently(table.as_ref(), cascade);
@@ -389,8 +388,8 @@ impl Judge<'_> {
                 self.lock(default, AccessExclusive);
             }
             let message = format!(
-                "{table} is a partition: {parent} is needed alone, so queries on every partition wait. Detached first, it \
-                 can be dropped without that."
+                "Dropping partition {table} needs an ACCESS EXCLUSIVE lock on {parent}, which blocks queries on all \
+                 partitions. To avoid this, detach the partition first."
             );
             let how = if default.is_none() && self.at.version >= 14 {
                 " CONCURRENTLY"
@@ -402,11 +401,11 @@ impl Judge<'_> {
             return;
         }
         let message = format!(
-            "{table} and its data are gone, and clients that still use it fail at once. Tables that it refers to are \
-             needed alone too, for an instant."
+            "{table} and its data are dropped, and clients that still use it fail immediately. The statement also needs a \
+             brief ACCESS EXCLUSIVE lock on each referenced table."
         );
         let safe = format!(
-            "-- out of sight first, and dropped when nobody has missed it for a while:\nALTER TABLE {table} RENAME TO {};",
+            "-- rename the table first, and drop it once it has proved to be unused:\nALTER TABLE {table} RENAME TO {};",
             crate::model::Name::plain(identifier::with_suffix(&table.name, "_dropped"))
         );
         self.danger(table, "H63", message, safe);

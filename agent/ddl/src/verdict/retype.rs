@@ -36,16 +36,15 @@ impl Judge<'_> {
                     .as_ref()
                     .map_or_else(String::new, |old| format!(" from {}", old.ty));
                 let message = format!(
-                    "To change {column}{from} to {ty}, the whole table and its indexes are written anew while nobody \
-                     can read or write it."
+                    "Changing {column}{from} to {ty} rewrites the table and its indexes while reads and writes are blocked."
                 );
                 self.danger(table, "H24", message, shadow.clone());
                 effect = Effect::rewriting();
             }
             Change::FreeInUtc if !self.at.utc => {
                 let message = format!(
-                    "Unless the session's time zone is UTC, each value of {column} is converted and the whole table \
-                     written anew while nobody can read or write it."
+                    "Unless the session's time zone is UTC, each value of {column} is converted and the table is rewritten \
+                     while reads and writes are blocked."
                 );
                 let safe = format!(
                     "-- only if the values are meant as UTC:\nSET timezone = 'UTC';\n{}",
@@ -58,15 +57,15 @@ impl Judge<'_> {
             Change::Free { same_operators } => self.indexes_again(table, column, !same_operators, &mut again),
             Change::UnknownOftenFree => {
                 let message = format!(
-                    "What type {column} has now is not known here. From varchar, text or the same type with a smaller \
-                     limit the change to {ty} is free; from anything else the table is written anew. --schema would tell."
+                    "The current type of {column} is unknown. Changing to {ty} rewrites the table unless the current type is \
+                     varchar, text or the same type with a smaller limit. Use --schema to check."
                 );
                 self.find(table, "H24", Severity::Warning, message, String::new());
             }
             Change::UnknownLikelyRewrite => {
                 let message = format!(
-                    "What type {column} has now is not known here. Unless it is {ty} with a smaller limit, the whole \
-                     table is written anew while nobody can read or write it. --schema would tell."
+                    "The current type of {column} is unknown. Unless it is {ty} with a smaller limit, the table is rewritten \
+                     while reads and writes are blocked. Use --schema to check."
                 );
                 self.danger(table, "H24", message, shadow.clone());
                 effect = Effect::rewriting();
@@ -79,8 +78,8 @@ impl Judge<'_> {
                 .any(|(_, index)| index.keys.iter().flatten().any(|key| key == column));
             if indexed || !self.catalog.complete {
                 let message = format!(
-                    "With the collation {collation} the indexes on {column} are in the wrong order: they are built \
-                     anew while nobody can read or write the table."
+                    "Collation {collation} changes the sort order, so the indexes on {column} are rebuilt while reads and \
+                     writes are blocked."
                 );
                 let safe = format!(
                     "CREATE INDEX CONCURRENTLY ON {table} (({} COLLATE {collation}));\n-- then let queries name \
@@ -126,8 +125,7 @@ impl Judge<'_> {
                 continue;
             };
             let message = format!(
-                "The change itself is free, but {name} depends on {column} and is built anew while nobody can read or \
-                 write the table."
+                "The table is not rewritten, but {name} depends on {column} and is rebuilt while reads and writes are blocked."
             );
             again.dangers.push((rule, message));
             // The index of a constraint has no definition of its own, and cannot go before that does.
@@ -160,7 +158,7 @@ impl Judge<'_> {
         for check in checks {
             let name = check.name.clone().unwrap_or_default();
             let message = format!(
-                "The CHECK {name} uses {column}, so every row is tested again while nobody can read or write the table."
+                "CHECK constraint {name} uses {column}, so every row is checked again while reads and writes are blocked."
             );
             again.dangers.push(("H28", message));
             again.own(self.again(table, &check));
@@ -250,5 +248,5 @@ impl Again {
 }
 
 /// Where a change that breaks programs is better made.
-pub(super) const SIDE_BY_SIDE: &str = "-- With the old and the new program side by side, from this very statement (docs/ddl.md):\n\
+pub(super) const SIDE_BY_SIDE: &str = "-- To run the old and new applications side by side, pass this statement to expand (docs/ddl.md):\n\
                                        --   pgctl ddl expand --database NAME --version NAME FILE";

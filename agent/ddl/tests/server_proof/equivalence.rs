@@ -313,10 +313,12 @@ fn safer(version: u16, sql: &str, fate: Fate) -> Result<String, String> {
             (again, _) => Err(format!("{text}\nis replaced again:\n{again}")),
         },
         Left | Told(_) if count > 0 => Err(format!("replaced: {text}")),
-        Left if !findings().any(|finding| finding.message.contains("leave it as it is: ")) => Err(format!(
-            "it is not said why it stays: {:?}",
-            findings().collect::<Vec<_>>()
-        )),
+        Left if !findings().any(|finding| finding.message.contains("leave the statement unchanged: ")) => {
+            Err(format!(
+                "it is not said why it stays: {:?}",
+                findings().collect::<Vec<_>>()
+            ))
+        }
         Left | ReplacedSince(..) => Ok(text),
         Told(rule) => {
             let last: &Judged = file.statements.last().ok_or("no statement")?;

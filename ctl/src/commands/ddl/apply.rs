@@ -15,10 +15,11 @@ const LOOK_AGAIN: Duration = Duration::from_millis(300);
 /// How long nobody may answer before the outcome counts as unknown; the rollout goes on all the same.
 const SILENCE: Duration = Duration::from_secs(120);
 
-/// Carries a change out step by step, through failovers and whatever else happens
+/// Apply a schema change in resumable steps that survive failovers
 ///
-/// Statements for which a safer form is known are replaced by it. Each step is taken up again where it was left, by whichever node is
-/// the primary then; this command only looks on, and can be broken off. The agents need `rollout.role` in node.toml.
+/// Statements are replaced with safer equivalents where possible. The current primary runs the steps and resumes an
+/// interrupted step. This command only shows progress, and interrupting it does not stop the rollout. The agents
+/// need `rollout.role` in node.toml.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -33,31 +34,32 @@ pub struct Args {
     manner: Manner,
 }
 
-/// How a rollout goes about it.
+/// Rollout options.
 #[derive(Debug, clap::Args)]
 pub struct Manner {
-    /// How long a step may try to get its locks, seconds
+    /// Maximum time that a step may spend acquiring its locks, in seconds
     #[arg(long, value_name = "SECONDS", default_value = "1800", value_parser = clap::value_parser!(u64).range(1..=604_800))]
     lock_budget: u64,
-    /// Cancel sessions whose transaction has held a lock in the way for so long, seconds; superusers, replication and backups never
+    /// Cancel sessions whose transaction has held a blocking lock for this many seconds, except superusers, replication
+    /// and backups
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=604_800))]
     cancel_blockers_older_than: Option<u64>,
     /// Cancel only sessions that logged in as one of these roles, or have one of these application names
     #[arg(long, value_name = "role=NAME,app=NAME", value_delimiter = ',', value_parser = cancelled, requires = "cancel_blockers_older_than")]
     cancel_only: Vec<Cancelled>,
-    /// A backfill waits while a standby has more to replay, MB
+    /// Pause a backfill while a standby's replay lag exceeds this many megabytes
     #[arg(long, value_name = "MB", default_value = "64", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     max_lag_mb: u64,
-    /// A backfill waits while a standby, or the commit of a batch, is later, milliseconds
+    /// Pause a backfill while replay lag or a batch's commit time exceeds this many milliseconds
     #[arg(long, value_name = "MS", default_value = "1500", value_parser = clap::value_parser!(u64).range(10..=3_600_000))]
     max_lag_ms: u64,
-    /// How long one batch of a backfill shall take, milliseconds
+    /// Target duration of each backfill batch, in milliseconds
     #[arg(long, value_name = "MS", default_value = "500", value_parser = clap::value_parser!(u64).range(5..=60_000))]
     batch_ms: u64,
-    /// Do not wait for the end
+    /// Return without waiting for the rollout to finish
     #[arg(long)]
     detach: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -73,7 +75,7 @@ fn cancelled(text: &str) -> Result<Cancelled, String> {
     match text.split_once('=') {
         Some(("role", name)) if !name.is_empty() => Ok(Cancelled::Role(name.to_owned())),
         Some(("app", name)) if !name.is_empty() => Ok(Cancelled::Application(name.to_owned())),
-        _ => Err("write role=NAME for a role, or app=NAME for an application_name".to_owned()),
+        _ => Err("expected role=NAME for a role, or app=NAME for an application_name".to_owned()),
     }
 }
 
@@ -137,14 +139,14 @@ fn question(steps: &[Step], database: &str) -> String {
         .map(|(number, finding)| format!("step {number}, {}: {}", finding.rule, plain(&finding.message)))
         .collect();
     if dangers.is_empty() {
-        return format!("Carry {count} out in {database}?");
+        return format!("Run {count} in database \"{database}\"?");
     }
     let named = dangers.join("\n  ");
     let dangers = match dangers.len() {
         1 => "1 danger".to_owned(),
         count => format!("{count} dangers"),
     };
-    format!("{dangers}:\n  {named}\nCarry {count} out in {database} all the same?")
+    format!("{dangers}:\n  {named}\nRun {count} in database \"{database}\" anyway?")
 }
 
 /// Looks on until the rollout ends or waits for an operator.
@@ -169,15 +171,18 @@ async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
             // Another one has begun since; or this agent has yet to hear of ours.
             Ok(_) => match rollout::ended(session, id).await {
                 Some(ended) => return Ok(ended),
-                None => "the agents know nothing of it".to_owned(),
+                None => "the agents have no record of the rollout".to_owned(),
             },
             // An agent that dies, or a failover: the rollout goes on when there is a primary again.
             Err(failure) => failure.message(),
         };
         if heard.elapsed() > SILENCE {
             return Err(Failure::Unknown {
-                message: format!("no agent has told of it for {} s: {silence}", SILENCE.as_secs()),
-                next: "the rollout goes on by itself: see `pgctl ddl status`".to_owned(),
+                message: format!(
+                    "no agent has reported on the rollout for {} s: {silence}",
+                    SILENCE.as_secs()
+                ),
+                next: "The rollout continues in the background. Check `pgctl ddl status`.".to_owned(),
             });
         }
         tokio::time::sleep(LOOK_AGAIN).await;
@@ -192,7 +197,7 @@ fn finish(format: Format, status: &Status) -> Result<(), Failure> {
     match rollout.phase.as_str() {
         "done" if format == Format::Json => Ok(()),
         "done" => output::line(format!(
-            "{}: {} steps are done; the longest that anybody waited for them was {} ms; schema {}",
+            "{}: {} steps are done; other sessions waited at most {} ms; schema {}",
             rollout.name,
             rollout.steps.len(),
             rollout.longest_stall_ms,
@@ -200,10 +205,10 @@ fn finish(format: Format, status: &Status) -> Result<(), Failure> {
         )),
         phase => Err(Failure::Refused {
             id: format!("rollout-{phase}"),
-            message: format!("{} is {phase}: {}", rollout.name, rollout.message),
+            message: format!("rollout \"{}\" {phase}: {}", rollout.name, rollout.message),
             next: match phase {
-                "failed" => "mend what it says and `pgctl ddl resume`, or `pgctl ddl abort`".to_owned(),
-                _ => "see `pgctl ddl status`".to_owned(),
+                "failed" => "Fix the cause and run `pgctl ddl resume`, or run `pgctl ddl abort`.".to_owned(),
+                _ => "Check `pgctl ddl status`.".to_owned(),
             },
         }),
     }

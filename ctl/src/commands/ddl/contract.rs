@@ -6,38 +6,39 @@ use crate::cli::Globals;
 use crate::failure::Failure;
 use ddl::expand::{Contraction, Keep, contract};
 
-/// Ends a version that `pgctl ddl expand` has opened: the tables become as it has them, or with --back it is given up
+/// Make a schema version from `pgctl ddl expand` permanent, or discard it with --back
 ///
-/// First it is looked whether anybody uses what goes, for as long as --unused-for says; who does is named, and nothing is changed.
-/// From the first table on there is no way back.
+/// pgctl first checks that the version to be removed is unused for the --unused-for period. If a session uses it,
+/// pgctl reports the session and changes nothing. The operation cannot be undone once the first table is
+/// contracted.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl ddl contract --database app --version app_v2
   pgctl ddl contract --database app --version app_v2 --unused-for 3600
-  pgctl ddl contract --database app --version app_v2 --force --reason 'the old program is switched off'
-  pgctl ddl contract --database app --version app_v2 --back          # the old version stays
-  pgctl ddl contract --database app --version app_v2 --drop-views    # once programs use the tables again")]
+  pgctl ddl contract --database app --version app_v2 --force --reason 'the old application is shut down'
+  pgctl ddl contract --database app --version app_v2 --back          # keep the old version
+  pgctl ddl contract --database app --version app_v2 --drop-views    # once applications use the tables again")]
 pub struct Args {
-    /// The database that is changed
+    /// Database to change
     #[arg(long, short = 'd', value_name = "NAME", default_value = "postgres")]
     database: String,
-    /// The version that ends
+    /// Schema version to contract
     #[arg(long, value_name = "NAME")]
     version: String,
-    /// Give the new version up: the tables stay as the old one has them, with all that was written
+    /// Discard the new version, keeping the old table definitions and all written data
     #[arg(long)]
     back: bool,
-    /// Remove the views of a version that is contracted
+    /// Drop the views of a contracted version
     #[arg(long, conflicts_with = "back")]
     drop_views: bool,
-    /// For how long nobody may have used what goes, seconds
+    /// Time for which the version to be removed must be unused, in seconds
     #[arg(long, value_name = "SECONDS", default_value = "600", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     unused_for: u64,
-    /// Do not look whether anybody uses what goes
+    /// Do not check whether the version to be removed is in use
     #[arg(long, requires = "reason")]
     force: bool,
-    /// Why that is right; kept with the rollout
+    /// Reason for --force, recorded with the rollout
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
@@ -51,12 +52,12 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         let names: Vec<&str> = known.iter().map(|version| version.version.as_str()).collect();
         return Err(Failure::usage(if names.is_empty() {
             format!(
-                "{} has no version beside its tables: see `pgctl ddl expand`",
+                "database \"{}\" has no schema versions; see `pgctl ddl expand`",
                 args.database
             )
         } else {
             format!(
-                "there is no version {}; there is {}",
+                "schema version \"{}\" does not exist; available versions: {}",
                 args.version,
                 names.join(", ")
             )

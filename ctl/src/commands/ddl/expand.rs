@@ -10,10 +10,11 @@ use ddl::plan::Step;
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// Changes types and names of columns, and names of tables, with the old and the new program side by side
+/// Change column types or rename columns and tables while old and new applications both run
 ///
-/// The scripts are plain ALTER TABLE statements. The old program goes on with the tables; the new one uses the views in the schema
-/// that --version names, by its search_path. What either writes, the other sees, converted. `pgctl ddl contract` ends it.
+/// The scripts contain plain ALTER TABLE statements. The old application keeps using the tables. The new
+/// application sets its `search_path` to the schema named by --version, which contains views. Writes are converted
+/// in both directions. Complete the change with `pgctl ddl contract`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -25,25 +26,25 @@ A script:
   ALTER TABLE orders ALTER COLUMN amount TYPE numeric(12,2) USING amount / 100.0;
   ALTER TABLE orders RENAME COLUMN note TO remark;
 
-Then, for the new program:
+Then, for the new application:
   ALTER ROLE app_new SET search_path = app_v2, public;")]
 pub struct Args {
     /// Scripts, directories of scripts, or - for standard input
     #[arg(required = true, value_name = "FILE")]
     paths: Vec<PathBuf>,
-    /// The database that is changed
+    /// Database to change
     #[arg(long, short = 'd', value_name = "NAME", default_value = "postgres")]
     database: String,
-    /// The new version's name: the schema that its views are in
+    /// Name of the new version and of the schema that contains its views
     #[arg(long, value_name = "NAME")]
     version: String,
-    /// Show the steps and what is to be known, and do nothing
+    /// Show the steps and notes without changing anything
     #[arg(long)]
     plan: bool,
-    /// Every subscriber of a published table has the shadow columns already
+    /// Confirm that every subscriber of a published table already has the shadow columns
     #[arg(long)]
     subscribers_ready: bool,
-    /// No new program inserts NULL explicitly where the old column has a default
+    /// Confirm that the new application never inserts an explicit NULL where the old column has a default
     #[arg(long)]
     null_becomes_default: bool,
     #[command(flatten)]
@@ -90,7 +91,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let Survey { expansion, notes } =
         expand::survey(&args.version, &change, &facts, &known, permits).map_err(refused)?;
     let steps = expand::steps(&expansion)
-        .map_err(|error| Failure::local(format!("the version cannot be written down: {error}")))?;
+        .map_err(|error| Failure::local(format!("could not serialize the schema version: {error}")))?;
     if args.plan {
         return match globals.output {
             Format::Json => output::json(&Shown {
@@ -123,7 +124,7 @@ pub fn refused(refusals: Vec<String>) -> Failure {
         eprintln!("pgctl: {}", plain(refusal));
     }
     Failure::usage(match refusals.len() {
-        1 => "it cannot be done so".to_owned(),
-        count => format!("it cannot be done so, for {count} reasons"),
+        1 => "cannot perform the schema change".to_owned(),
+        count => format!("cannot perform the schema change: found {count} problems"),
     })
 }

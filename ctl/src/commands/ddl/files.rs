@@ -61,7 +61,7 @@ pub fn read(paths: &[PathBuf]) -> Found {
             let why = match walked {
                 Ok(()) if !scripts.is_empty() => None,
                 Ok(()) if found.left_out.len() > before => Some(
-                    "the directory has only scripts that take migrations back: name them to have them read"
+                    "the directory contains only down migrations; specify the files individually to read them"
                         .to_owned(),
                 ),
                 Ok(()) => Some("the directory has no *.sql file".to_owned()),
@@ -151,7 +151,10 @@ pub fn texts(paths: &[PathBuf]) -> Result<Vec<(String, String)>, Failure> {
     for Source { path, text } in found.sources {
         let text = text.map_err(|why| Failure::usage(format!("{path}: {why}")))?;
         for line in forward(&text).1 {
-            eprintln!("pgctl: {}:{line}: what follows is {LEFT_OUT}", plain(&path));
+            eprintln!(
+                "pgctl: {}:{line}: the following section is {LEFT_OUT}",
+                plain(&path)
+            );
         }
         texts.push((path, text));
     }

@@ -107,7 +107,7 @@ fn standbys(step: &Step, delay: &str) -> String {
             "replay waits for queries on the same tables, and cancels them after {delay} (max_standby_streaming_delay)"
         )
     } else if matches!(step.class, Class::Backfill { .. }) {
-        "it waits while one of them falls behind".to_owned()
+        "the backfill pauses while a standby lags".to_owned()
     } else {
         String::new()
     }

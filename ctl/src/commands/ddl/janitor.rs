@@ -7,22 +7,24 @@ use crate::output::{self, Format, confirm};
 use crate::session::{Intent, Session};
 use proto::rollout::{JanitorReply, JanitorRequest};
 
-/// Finds what schema changes have left behind: invalid indexes, halves of rebuilds and detachments, constraints never validated
+/// Find leftovers of schema changes, such as invalid indexes
 ///
-/// With --repair it removes or completes what needs no judgement, on the primary. The agents need `rollout.role` in node.toml for it.
+/// Also reports interrupted reindexing, pending partition detaches and unvalidated constraints. With --repair,
+/// pgctl removes or completes the leftovers that need no manual review. Repairs run on the primary and require
+/// `rollout.role` in node.toml.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl ddl janitor --database app
   pgctl ddl janitor --database app --repair --yes")]
 pub struct Args {
-    /// The database to look at
+    /// Database to inspect
     #[arg(long, short = 'd', value_name = "NAME", default_value = "postgres")]
     database: String,
-    /// Repair what can be repaired
+    /// Repair the leftovers that need no manual review
     #[arg(long)]
     repair: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
@@ -40,11 +42,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     {
         eprintln!("  {};", output::plain(&leftover.repair));
     }
-    confirm("Run these?", args.yes)?;
+    confirm("Run these statements?", args.yes)?;
     let cluster = session.cluster().await?;
     let primary = cluster.members.iter().find(|member| member.holder);
-    let primary =
-        primary.ok_or_else(|| Failure::refused("no-primary", "there is no primary: see `pgctl explain`"))?;
+    let primary = primary
+        .ok_or_else(|| Failure::refused("no-primary", "the cluster has no primary; see `pgctl explain`"))?;
     // A validation may read for hours.
     let primary = session.only_with(primary.peer.clone(), std::time::Duration::from_secs(24 * 3600));
     let repaired = look(&primary, &args.database, true).await?;
@@ -68,7 +70,7 @@ fn show(format: Format, reply: &JanitorReply) -> Result<(), Failure> {
         return output::json(reply);
     }
     if reply.leftovers.is_empty() {
-        return output::line(format!("nothing is left behind (asked {})", reply.node));
+        return output::line(format!("no leftovers found (checked on {})", reply.node));
     }
     let rows = reply.leftovers.iter().map(|leftover| {
         let what = if leftover.outcome.is_empty() {
@@ -81,7 +83,7 @@ fn show(format: Format, reply: &JanitorReply) -> Result<(), Failure> {
             leftover.object.clone(),
             leftover.detail.clone(),
             if what.is_empty() {
-                "look at it yourself".to_owned()
+                "review manually".to_owned()
             } else {
                 what.clone()
             },

@@ -158,7 +158,7 @@ fn deployed(since: &str, texts: &[(String, String)]) -> Result<usize, Failure> {
     let named = |path: &str| is(path) || Path::new(path).parent().and_then(Path::to_str).is_some_and(is);
     texts.iter().position(|(path, _)| named(path)).ok_or_else(|| {
         Failure::usage(format!(
-            "--since {since}: no such file is among those that are read; give its name as it is there"
+            "--since {since}: no input file has this name; specify one of the files being checked"
         ))
     })
 }
@@ -203,13 +203,13 @@ fn schema(path: &Path) -> Result<Catalog, Failure> {
         .map_err(|why| Failure::usage(format!("--schema {path_shown}: {why}")))?;
     let (catalog, doubt) = with_stack(move || ddl::lint::given_schema(&dump))?.map_err(|why| {
         Failure::usage(format!(
-            "--schema {path_shown}:{}: {}; it takes what `pg_dump --schema-only` writes",
+            "--schema {path_shown}:{}: {}; expected the output of `pg_dump --schema-only`",
             why.line, why.message
         ))
     })?;
     if let Some(doubt) = doubt {
         eprintln!(
-            "pgctl: --schema {path_shown}:{}: {}; so what is not in the file counts as not known, not as missing",
+            "pgctl: --schema {path_shown}:{}: {}; objects that are not in the file are treated as unknown, not as missing",
             doubt.line,
             plain(&doubt.message)
         );

@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use clap::Subcommand;
 use std::process::ExitCode;
 
-/// Judges schema changes, plans them on the cluster's own schema, and carries them out step by step
+/// Check, plan and apply online schema changes
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:

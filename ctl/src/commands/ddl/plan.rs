@@ -11,10 +11,10 @@ use ddl::plan::Step;
 use proto::rollout::{SchemaReply, TraceReply, TraceRequest, Traced};
 use serde::Serialize;
 
-/// Shows the steps that a change would be carried out in, judged by the cluster's own schema and tried on an empty copy of it
+/// Show the steps of a schema change and test them on an empty copy of the schema
 ///
-/// The schema, its sizes and the server's version come from one agent's server. The statements run on a server that this agent starts
-/// beside it and throws away, loaded with the schema and no rows: locks, rewrites and scans are read from it.
+/// One agent reads the schema, table sizes and version from its server. It then runs the statements on a temporary
+/// server that has the schema but no rows, and reports their locks, table rewrites and scans.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -24,7 +24,7 @@ Examples:
 pub struct Args {
     #[command(flatten)]
     scripts: Scripts,
-    /// Judge by the text and the catalogue alone
+    /// Use only the SQL text and the system catalogs, without a temporary server
     #[arg(long)]
     no_trace: bool,
 }
@@ -127,7 +127,7 @@ fn shown_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> Sho
             match claimed.get(&lock.relation) {
                 Some(mode) if *mode != lock.mode => {
                     differences.push(format!(
-                        "{}: {} by the text, {} on the server",
+                        "{}: {} predicted from the SQL text, {} observed on the server",
                         lock.relation, mode, lock.mode
                     ));
                 }
@@ -136,7 +136,9 @@ fn shown_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> Sho
             locks.insert(lock.relation.clone(), lock.mode.clone());
         }
         for name in seen.rewrites.iter().filter(|name| !rewrites.contains(name)) {
-            differences.push(format!("{name} is written anew, which the text does not show"));
+            differences.push(format!(
+                "{name} is rewritten, which was not predicted from the SQL text"
+            ));
         }
         rewrites.clone_from(&seen.rewrites);
         scans.clone_from(&seen.scans);
@@ -182,7 +184,7 @@ fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
     });
     let said = vacuumed.map(|table| {
         format!(
-            "a vacuum to prevent wraparound is at work on {}, and gives way to nobody (H81): the step waits for it",
+            "a vacuum to prevent wraparound is running on {} and does not yield its lock (H81): the step waits for it",
             table.table
         )
     });
@@ -191,7 +193,7 @@ fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
 
 fn text(shown: &Shown) -> String {
     let mut lines = vec![format!(
-        "{} steps in {}, PostgreSQL {}, by the schema of {}{}",
+        "{} steps in {}, PostgreSQL {}, schema read from {}{}",
         shown.steps.len(),
         shown.database,
         shown.server_version / 10_000,
@@ -226,12 +228,13 @@ fn text(shown: &Shown) -> String {
         if step.waits_without_limit {
             say(
                 "",
-                "waiting for them stops nobody: it waits as long as it takes".to_owned(),
+                "no lock timeout: waiting for these locks does not block reads or writes".to_owned(),
             );
         } else if !locks.is_empty() {
             say(
                 "",
-                "asked for for 0.1 to 0.8 s at a time, when nobody is in the way".to_owned(),
+                "requested with a lock timeout of 0.1 to 0.8 s per attempt, when there are no blockers"
+                    .to_owned(),
             );
         }
         say("rewrites", step.rewrites.join(", "));
@@ -240,12 +243,12 @@ fn text(shown: &Shown) -> String {
         if forecast.seconds > 0 || forecast.wal_bytes > 0 {
             let stops = match forecast.stops_others_seconds {
                 0 => String::new(),
-                seconds => format!("; others are stopped for {seconds} s of it"),
+                seconds => format!("; other sessions are blocked for {seconds} s"),
             };
             say(
                 "forecast",
                 format!(
-                    "about {} s over {} in {} rows, {} of WAL, standbys {} s behind{stops} (rough)",
+                    "about {} s for {} in {} rows, {} of WAL, standby lag {} s{stops} (rough estimate)",
                     forecast.seconds,
                     bytes(forecast.bytes),
                     forecast.rows,
@@ -257,7 +260,7 @@ fn text(shown: &Shown) -> String {
         say("standbys", forecast.standbys.clone());
         say("resumed", step.resumed.to_owned());
         if forecast.irreversible {
-            say("undo", "none: what it does stays done".to_owned());
+            say("undo", "none: this step cannot be undone".to_owned());
         } else {
             say("undo", step.undo.join("; "));
         }

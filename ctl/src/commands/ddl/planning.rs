@@ -18,16 +18,16 @@ const STACK_BYTES: usize = 512 << 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Scripts {
-    /// Scripts, directories of scripts, or - for standard input; one after the other
+    /// Scripts, directories of scripts, or - for standard input, in execution order
     #[arg(required = true, value_name = "FILE")]
     pub paths: Vec<PathBuf>,
-    /// The database that is changed
+    /// Database to change
     #[arg(long, short = 'd', value_name = "NAME", default_value = "postgres")]
     pub database: String,
-    /// Keep every statement as it is, also where a safer form is known
+    /// Do not replace statements with safer equivalents
     #[arg(long)]
     pub as_written: bool,
-    /// Each file is one transaction
+    /// Run each file as one transaction
     #[arg(long)]
     pub transaction: bool,
 }
@@ -81,9 +81,7 @@ pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<Planned, Failu
         ))
     })?;
     if steps.is_empty() {
-        return Err(Failure::usage(
-            "the scripts have no statement: nothing is to be done",
-        ));
+        return Err(Failure::usage("the scripts contain no statements"));
     }
     Ok(Planned { name, schema, steps })
 }
@@ -93,9 +91,13 @@ pub fn with_stack<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(work)
-        .map_err(|error| Failure::local(format!("no thread could be started: {error}")))?
+        .map_err(|error| Failure::local(format!("could not start a thread: {error}")))?
         .join()
-        .map_err(|_| Failure::local("pgctl broke on these files: please report them"))
+        .map_err(|_| {
+            Failure::local(
+                "internal error while analyzing the files; please report this bug and include the files",
+            )
+        })
 }
 
 /// Tells of steps before they are carried out.

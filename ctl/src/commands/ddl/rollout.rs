@@ -13,39 +13,39 @@ use std::time::{Duration, Instant};
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
 const ABORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Shows the rollout that is under way, or the last one
+/// Show the current or most recent rollout
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  pgctl ddl status\n  pgctl ddl status -o json")]
 pub struct StatusArgs {}
 
-/// Lets the step under way end, and begins no other
+/// Pause the rollout after the current step
 ///
-/// A step that waits for its locks stops at once; a backfill stops behind its batch.
+/// A step that is waiting for locks stops immediately. A backfill stops after its current batch.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  pgctl ddl pause")]
 pub struct PauseArgs {}
 
-/// Goes on with a rollout that was paused, or tries a step again that the server refused
+/// Resume a paused rollout, or retry a failed step
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  pgctl ddl resume")]
 pub struct ResumeArgs {}
 
-/// Ends the rollout: what was begun is cleaned up, what was done stays done unless --undo is given
+/// Abort the rollout and clean up the current step; completed steps remain unless you use --undo
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl ddl abort
-  pgctl ddl abort --undo --yes    # takes the steps that were done back, last first")]
+  pgctl ddl abort --undo --yes    # revert the completed steps in reverse order")]
 pub struct AbortArgs {
-    /// Take back what was done; refused where a step cannot be
+    /// Revert the completed steps; rejected if any of them is irreversible
     #[arg(long)]
     undo: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
 }
 
-/// Shows the rollouts before the last one
+/// List earlier rollouts
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  pgctl ddl history\n  pgctl ddl history -o json")]
 pub struct HistoryArgs {}
@@ -81,9 +81,9 @@ pub async fn direct(globals: &Globals, order: &str, undo: bool) -> Result<(), Fa
 
 pub async fn abort(globals: &Globals, args: &AbortArgs) -> Result<(), Failure> {
     let question = if args.undo {
-        "End the rollout and take back what it has done? What was written to new columns and tables is lost."
+        "Abort the rollout and revert its completed steps? Data in new columns and tables will be lost."
     } else {
-        "End the rollout? What it has done stays done."
+        "Abort the rollout? Completed steps remain applied."
     };
     confirm(question, args.yes)?;
     direct(globals, "abort", args.undo).await
@@ -141,7 +141,7 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
         return output::json(status);
     }
     let Some(rollout) = &status.rollout else {
-        return output::line("there is no rollout: begin one with `pgctl ddl apply`");
+        return output::line("there is no rollout; start one with `pgctl ddl apply`");
     };
     output::line(format!(
         "{} in {}: {}{}",
@@ -154,7 +154,11 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
             format!(": {}", rollout.message)
         }
     ))?;
-    output::line(format!("begun {}, id {}", utc(rollout.since_unix_ms), rollout.id))?;
+    output::line(format!(
+        "started {}, id {}",
+        utc(rollout.since_unix_ms),
+        rollout.id
+    ))?;
     if let Some(limits) = rollout.limits.as_ref().filter(|it| it.cancel_blockers_s > 0) {
         output::line(cancelling(limits))?;
     }
@@ -214,10 +218,10 @@ fn cancelling(limits: &Limits) -> String {
     let only: Vec<String> = roles.chain(applications).collect();
     let only = match only.as_slice() {
         [] => String::new(),
-        names => format!(", only of {}", names.join(", ")),
+        names => format!(", limited to {}", names.join(", ")),
     };
     format!(
-        "cancels sessions that stand in its way for {} s{only}",
+        "cancels sessions that block the rollout for {} s{only}",
         limits.cancel_blockers_s
     )
 }
@@ -239,7 +243,7 @@ pub fn line(status: &Status) -> String {
                 .eta_s
                 .map_or_else(String::new, |eta| format!(", {eta} s left"));
             line.push_str(&format!(
-                " {} of about {} rows, {} a second{left}",
+                " {} of about {} rows, {} rows/s{left}",
                 live.rows, live.rows_total, live.rows_per_s
             ));
         }
@@ -262,13 +266,13 @@ mod tests {
         };
         assert_eq!(
             cancelling(&limits),
-            "cancels sessions that stand in its way for 60 s"
+            "cancels sessions that block the rollout for 60 s"
         );
         limits.cancel_roles = vec!["reporting".to_owned()];
         limits.cancel_applications = vec!["metabase".to_owned()];
         assert_eq!(
             cancelling(&limits),
-            "cancels sessions that stand in its way for 60 s, only of role reporting, application metabase"
+            "cancels sessions that block the rollout for 60 s, limited to role reporting, application metabase"
         );
     }
 }

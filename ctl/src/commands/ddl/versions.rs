@@ -9,16 +9,17 @@ use crate::wall_time::utc;
 use ddl::expand::{Facts, State, Version};
 use proto::rollout::{VersionsReply, VersionsRequest};
 
-/// Shows the versions of a schema that `pgctl ddl expand` has opened, and when each was last written by
+/// List the schema versions opened by `pgctl ddl expand` and their last write times
 ///
-/// A version is a schema with views. Writes are noted as they happen; reads are looked for when a version is contracted.
+/// A version is a schema that contains views. Writes are recorded as they occur. Reads are detected only during
+/// `pgctl ddl contract`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl ddl versions --database app
   pgctl ddl versions --database app -o json")]
 pub struct Args {
-    /// The database to look at
+    /// Database to inspect
     #[arg(long, short = 'd', value_name = "NAME", default_value = "postgres")]
     database: String,
 }
@@ -30,7 +31,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         return output::json(&versions);
     }
     if versions.is_empty() {
-        return output::line("there is one version only: the tables themselves");
+        return output::line("the database has no schema versions");
     }
     let rows = versions.iter().map(|version| {
         let tables: Vec<String> = version.expansion.tables.iter().map(changed).collect();
@@ -60,7 +61,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 fn changed(table: &ddl::expand::Table) -> String {
     let mut parts = Vec::new();
     if table.name != table.new_name {
-        parts.push(format!("is {}", table.new_name));
+        parts.push(format!("renamed to {}", table.new_name));
     }
     for column in &table.columns {
         let shadow = column.shadow.as_ref();
@@ -70,7 +71,7 @@ fn changed(table: &ddl::expand::Table) -> String {
         let name = if column.name == column.new_name {
             String::new()
         } else {
-            format!(" is {}", column.new_name)
+            format!(" renamed to {}", column.new_name)
         };
         if !ty.is_empty() || !name.is_empty() {
             parts.push(format!("{}{name}{ty}", column.name));
@@ -81,10 +82,10 @@ fn changed(table: &ddl::expand::Table) -> String {
 
 fn next(state: State) -> &'static str {
     match state {
-        State::Expanding => "its rollout ends, or: contract --back",
+        State::Expanding => "wait for the rollout, or: contract --back",
         State::Open => "contract, or: contract --back",
         State::Contracting => "contract again",
-        State::Contracted => "programs back to the tables, then: contract --drop-views",
+        State::Contracted => "switch applications to the tables, then: contract --drop-views",
     }
 }
 
@@ -109,7 +110,7 @@ pub async fn look(
     .await?;
     let unread = |error: serde_json::Error| {
         Failure::local(format!(
-            "what {} says of its versions cannot be read: {error}; use the pgctl of the agents' version",
+            "could not parse the schema versions reported by node \"{}\": {error}; use a pgctl of the same version as the agents",
             reply.node
         ))
     };
@@ -122,7 +123,7 @@ pub async fn look(
 pub async fn primary(session: &Session) -> Result<Session, Failure> {
     let cluster = session.cluster().await?;
     let primary = cluster.members.iter().find(|member| member.holder);
-    let primary =
-        primary.ok_or_else(|| Failure::refused("no-primary", "there is no primary: see `pgctl explain`"))?;
+    let primary = primary
+        .ok_or_else(|| Failure::refused("no-primary", "the cluster has no primary; see `pgctl explain`"))?;
     Ok(session.only_with(primary.peer.clone(), std::time::Duration::from_secs(60)))
 }

@@ -14,7 +14,7 @@ const CASES: &[(&str, &str, &str)] = &[
     (
         "CREATE TABLE t (id int PRIMARY KEY, a int GENERATED ALWAYS AS (id) STORED)",
         "ALTER TABLE t ALTER a TYPE bigint",
-        "computed",
+        "generated column",
     ),
     (
         "CREATE TABLE t (id int PRIMARY KEY, a int, b int GENERATED ALWAYS AS (a + 1) STORED)",
@@ -39,7 +39,7 @@ const CASES: &[(&str, &str, &str)] = &[
     (
         "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE c (t int REFERENCES t)",
         "ALTER TABLE t ALTER id TYPE bigint",
-        "points at id",
+        "references id",
     ),
     (
         "CREATE TABLE t (id int PRIMARY KEY, a int, EXCLUDE USING btree (a WITH =))",
@@ -100,12 +100,12 @@ const CASES: &[(&str, &str, &str)] = &[
         "CREATE TABLE p (id int PRIMARY KEY, a int) PARTITION BY RANGE (id); \
          CREATE TABLE t PARTITION OF p FOR VALUES FROM (1) TO (2)",
         "ALTER TABLE t RENAME a TO b",
-        "it is a partition",
+        "is a partition",
     ),
     (
         "CREATE TABLE p (id int PRIMARY KEY, a int); CREATE TABLE t () INHERITS (p)",
         "ALTER TABLE p RENAME a TO b",
-        "inherited",
+        "inheritance",
     ),
     (
         "CREATE TABLE t (id int PRIMARY KEY, a int); ALTER TABLE t FORCE ROW LEVEL SECURITY",
@@ -125,7 +125,7 @@ const CASES: &[(&str, &str, &str)] = &[
     (
         "CREATE TABLE t (id int PRIMARY KEY, a int)",
         "ALTER TABLE t ALTER a TYPE bigint, ALTER a SET NOT NULL",
-        "what a NULL becomes",
+        "USING coalesce(a",
     ),
     (
         "CREATE TABLE t (id int PRIMARY KEY, a int NOT NULL)",
@@ -150,14 +150,18 @@ const CASES: &[(&str, &str, &str)] = &[
     (
         "CREATE TABLE t (id int PRIMARY KEY, a int)",
         "ALTER TABLE t RENAME c TO b",
-        "no column c",
+        "column c does not exist",
     ),
     (
         "CREATE VIEW t AS SELECT 1 AS a",
         "ALTER TABLE t RENAME a TO b",
-        "no table",
+        "not a table",
     ),
-    ("SELECT 1", "ALTER TABLE t RENAME a TO b", "there is no table t"),
+    (
+        "SELECT 1",
+        "ALTER TABLE t RENAME a TO b",
+        "table t does not exist",
+    ),
 ];
 
 #[test]
@@ -205,7 +209,9 @@ fn what_cannot_be_carried_over_is_refused_by_its_name() {
             listed("id").await.expect("subscribers see nothing of it");
             let refused = listed("id, a").await.expect_err("it names the column");
             assert!(
-                refused.join(" ").contains("publication u, by its column list"),
+                refused
+                    .join(" ")
+                    .contains("column list or row filter of publication u"),
                 "{refused:?}"
             );
         }
@@ -249,7 +255,7 @@ fn what_the_server_refuses_it_refuses_before_a_program_would_suffer() {
             (
                 "CREATE TABLE t (id int PRIMARY KEY, a int); INSERT INTO t VALUES (1, 1)",
                 "ALTER TABLE t ALTER a TYPE float8 USING a + random()",
-                "another value",
+                "deterministic",
             ),
         ] {
             let stage = Stage::set(&server, setup).await;

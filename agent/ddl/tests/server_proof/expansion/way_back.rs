@@ -93,7 +93,7 @@ fn a_version_that_is_in_use_is_not_given_up_and_one_that_lacks_something_is_not_
         let back = stage.contraction(Keep::Old, Some(5)).await.expect("a way back");
         let refused = stage.run(&back).await.expect_err("it is in use");
         assert!(
-            said(&refused).contains("new version has written"),
+            said(&refused).contains("new version was written to"),
             "{}",
             said(&refused)
         );
