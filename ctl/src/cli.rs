@@ -9,6 +9,7 @@ use crate::commands::{
 use crate::failure::{EXIT_CODES, Failure};
 use crate::output::Format;
 use crate::session::Session;
+use agent_core::units::Unit;
 use clap::builder::Styles;
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
@@ -258,9 +259,12 @@ impl Globals {
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    match text.parse::<f64>() {
+    let with_unit = Unit::Milliseconds
+        .parse_with_unit(text)
+        .map(|ms| Duration::from_millis(ms).as_secs_f64());
+    match text.parse::<f64>().or(with_unit) {
         Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
-        _ => Err("must be a number of seconds from 0.1 to 3600".to_owned()),
+        _ => Err("must be a duration from 0.1 to 3600 seconds, such as 15, 500ms or 2min".to_owned()),
     }
 }
 

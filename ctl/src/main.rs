@@ -12,6 +12,7 @@ mod new_file;
 mod output;
 mod pg_tools;
 mod proof;
+mod quantity;
 #[cfg(test)]
 mod reference;
 mod repositories;

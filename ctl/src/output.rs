@@ -108,15 +108,7 @@ pub fn text_or_dash(text: &str) -> String {
 
 /// Bytes in the unit that fits them, 1 kB being 1024.
 pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
-    if count < 1 << 10 {
-        return format!("{count} B");
-    }
-    let step = usize::try_from((count.ilog2() - 10) / 10)
-        .unwrap_or(0)
-        .min(UNITS.len() - 1);
-    let unit = 1_u64 << (10 * (step + 1));
-    format!("{}.{} {}", count / unit, count % unit * 10 / unit, UNITS[step])
+    agent_core::units::Size(count).to_string()
 }
 
 /// How far a long command has come: one line on standard error, which only a person sees, and no program.

@@ -1,6 +1,7 @@
 //! Wall-clock times for people: `2026-11-20 18:04:05 UTC`.
 
 use crate::failure::Failure;
+use agent_core::units::{self, Span, Unit};
 use std::time::Duration;
 
 /// The wall clock, for names and tables.
@@ -15,43 +16,36 @@ pub fn to_come(option: &str, text: Option<&str>) -> Result<Option<i64>, Failure>
     let Some(text) = text else { return Ok(None) };
     let at = repository::parse_time(text).ok_or_else(|| {
         Failure::usage(format!(
-            "{option} {text:?}: give a date, a time and a zone, such as '2027-01-01 00:00+00'"
+            "invalid timestamp {text:?} for {option}: specify a date, time and time zone, such as \
+             '2027-01-01 00:00+00'"
         ))
     })?;
     if at <= now_ms() {
-        return Err(Failure::usage(format!("{option} is over already")));
+        return Err(Failure::usage(format!(
+            "the time specified for {option} is in the past"
+        )));
     }
     Ok(Some(at))
 }
 
-/// A span that an option gives: a number with s, min, h, d, w or y behind it.
+/// Parses a duration option that has no default unit.
 pub fn lasting(text: &str) -> Result<Duration, String> {
-    let wrong = || "say a number with s, min, h, d, w or y behind it, such as 30min or 90d".to_owned();
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let seconds = match &text[digits.len()..] {
-        "s" => 1,
-        "min" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        "w" => 7 * 86_400,
-        "y" => 365 * 86_400,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = digits.parse().map_err(|_| wrong())?;
-    // A thousand years are as good as for ever.
-    let span = number
-        .checked_mul(seconds)
-        .filter(|all| (1..=365_000 * 86_400).contains(all));
-    span.map(Duration::from_secs).ok_or_else(wrong)
+    let seconds = Unit::Seconds
+        .parse_with_unit(text)
+        .map_err(|error| error.to_string())?;
+    if !(1..=365_000 * 86_400).contains(&seconds) {
+        return Err("must be between 1s and 1000y".to_owned());
+    }
+    Ok(Duration::from_secs(seconds))
 }
 
 /// When something ends by itself.
 #[derive(Debug, clap::Args)]
 pub struct Ends {
-    /// It ends by itself after so long, such as 30min, 2h or 1d
+    /// End automatically after this duration, such as 30min, 2h or 1d
     #[arg(long = "for", value_name = "TIME", value_parser = lasting, conflicts_with = "until")]
     lasts: Option<Duration>,
-    /// It ends by itself then: a date, a time and a zone
+    /// End automatically at this time, such as '2027-01-01 00:00+00'
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
 }
@@ -69,40 +63,14 @@ impl Ends {
 
 /// Milliseconds since 1970 as a date and time in UTC.
 pub fn utc(unix_ms: u64) -> String {
-    let seconds = unix_ms / 1_000;
-    let (hour, minute, second) = (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
-    let (year, month, day) = civil(seconds / 86_400);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
-}
-
-/// The year, month and day of a number of days since 1970, in the Gregorian calendar. Counted in years that begin in
-/// March, so that the leap day is the last one.
-fn civil(days_since_1970: u64) -> (u64, u64, u64) {
-    const DAYS_IN_400_YEARS: u64 = 146_097;
-    let days = days_since_1970 + 719_468;
-    let era = days / DAYS_IN_400_YEARS;
-    let day_of_era = days % DAYS_IN_400_YEARS;
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 {
-        month_from_march + 3
-    } else {
-        month_from_march - 9
-    };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+    units::utc((unix_ms / 1_000).cast_signed())
+        .strftime("%Y-%m-%d %H:%M:%S UTC")
+        .to_string()
 }
 
 /// A span in the unit that fits it: `35 ms`, `2.1 s`, `7 min`, `3 h`, `12 d`.
 pub fn span(ms: u64) -> String {
-    match ms {
-        0..1_000 => format!("{ms} ms"),
-        1_000..120_000 => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
-        120_000..7_200_000 => format!("{} min", ms / 60_000),
-        7_200_000..172_800_000 => format!("{} h", ms / 3_600_000),
-        _ => format!("{} d", ms / 86_400_000),
-    }
+    Span(Duration::from_millis(ms)).to_string()
 }
 
 #[cfg(test)]
@@ -127,17 +95,18 @@ mod tests {
     fn spans_are_read_with_their_unit_alone() {
         assert_eq!(lasting("90d"), Ok(Duration::from_secs(90 * 86_400)));
         assert_eq!(lasting("30min"), Ok(Duration::from_secs(1_800)));
+        assert_eq!(lasting("30m"), lasting("30min"));
         for wrong in [
             "",
             "d",
             "90",
             "0d",
             "-1d",
-            "1.5d",
+            "1.5s",
             "9999999999999999999d",
             "90dd",
             "é",
-            "5m",
+            "5M",
         ] {
             assert!(lasting(wrong).is_err(), "{wrong}");
         }

@@ -2,7 +2,8 @@
 //!
 //! Nothing here reads a clock, touches a file or a socket, or waits. Time is an argument, inputs are values, and
 //! every function gives the same answer for the same arguments on every node, in every run, so the whole of it runs
-//! in a simulator (`tests/simulation.rs`).
+//! in a simulator (`tests/simulation.rs`). The one exception is a [`schedule`] with a time zone: checking user input
+//! and computing due times read the host's time zone database. `apply` does neither.
 //!
 //! Rooms, from the ground up:
 //!
@@ -10,6 +11,7 @@
 //! |---|---|
 //! | [`pg`] | PostgreSQL's vocabulary: LSN, timeline, control file |
 //! | [`ids`], [`time`] | node ids, epochs; instants and the two clocks of a lease |
+//! | [`units`] | parsing and display of sizes and durations |
 //! | [`schedule`] | when something is due that recurs |
 //! | [`timing`] | the timing profiles and the inequality that they must meet |
 //! | [`cluster`] | the replicated state, its commands, and `apply` |

@@ -1,8 +1,28 @@
-//! When something is due that recurs: `every 6h`, or five fields as cron has them. All times are UTC.
+//! Schedules of recurring jobs: `every 6h`, or a cron expression with an optional time zone (UTC by default).
 //!
-//! The only place where the wall clock counts. What depends on it is when a backup is taken, and nothing else.
+//! [`Schedule::normalize`] converts user input to the stored form, which [`Schedule::parse`] reads. Raft's `apply` calls
+//! `parse`, so `parse` never looks up a time zone, and any change to the text it accepts needs a new feature level.
 
+use crate::units::{Unit, utc};
+use jiff::Timestamp;
+use jiff::tz::{AmbiguousOffset, TimeZone};
 use std::fmt;
+
+/// The feature level from which a stored schedule may have a time zone.
+pub const TIME_ZONE_LEVEL: u64 = 3;
+
+const MACROS: [(&str, &str); 7] = [
+    ("@yearly", "0 0 1 1 *"),
+    ("@annually", "0 0 1 1 *"),
+    ("@monthly", "0 0 1 * *"),
+    ("@weekly", "0 0 * * 0"),
+    ("@daily", "0 0 * * *"),
+    ("@midnight", "0 0 * * *"),
+    ("@hourly", "0 * * * *"),
+];
+const MONTHS: [&str; 12] = [
+    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
+];
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 86_400_000;
@@ -28,32 +48,45 @@ pub struct Cron {
     weekdays: u64,
     /// Where both days are restricted, one of them is enough, as cron has it.
     either_day: bool,
+    /// An IANA time zone name; `None` means UTC.
+    zone: Option<String>,
 }
 
 /// What is wrong with a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    #[error("give `every` and a length such as 30m, 6h or 1d, or five fields as cron has them")]
+    #[error("expected an interval such as \"every 6h\", a macro such as \"@daily\", or five cron fields")]
     Form,
-    #[error("every {0}: it must be 1m to 366d")]
+    #[error("interval \"{0}\" must be a whole number of minutes from 1min to 366d, with a unit")]
     Length(String),
-    #[error("{field} {text:?} must be {range}, `*`, a list, a range or a step such as */6")]
+    #[error("{field} {text:?} must be {range}, \"*\", a list, a range, or a step such as \"*/6\"")]
     Field {
         field: &'static str,
         text: String,
         range: &'static str,
     },
-    #[error("no day matches it")]
+    #[error("the cron expression matches no date")]
     Never,
+    #[error(
+        "time zone \"{0}\" not recognized; use a name such as Europe/Paris and check that tzdata is installed"
+    )]
+    Zone(String),
+    #[error("an interval cannot have a time zone; use a cron expression")]
+    IntervalWithZone,
 }
 
 impl Schedule {
-    /// Reads one; empty text means that nothing is due ever.
+    /// Parses the stored form. Empty text means no schedule.
     ///
     /// # Errors
     /// What is wrong, and what is allowed.
     pub fn parse(text: &str) -> Result<Option<Schedule>, ScheduleError> {
-        let words: Vec<&str> = text.split_whitespace().collect();
+        let mut words: Vec<&str> = text.split_whitespace().collect();
+        let zone = if words.len() == 6 {
+            words.pop_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()))
+        } else {
+            None
+        };
         let schedule = match words.as_slice() {
             [] => return Ok(None),
             ["every", length] => Schedule::Every(length_ms(length)?),
@@ -65,64 +98,107 @@ impl Schedule {
                 weekdays: weekdays(weekday)?,
                 // As cron has it: a step of all days is no restriction in this sense.
                 either_day: !day.starts_with('*') && !weekday.starts_with('*'),
+                zone: zone.map(str::to_owned),
             }),
             _ => return Err(ScheduleError::Form),
         };
         // The 30th of February is no day.
-        if schedule.next_after(0).is_none() {
+        if matches!(&schedule, Schedule::Cron(cron) if cron.next_local(0).is_none()) {
             return Err(ScheduleError::Never);
         }
         Ok(Some(schedule))
     }
 
-    /// The same in the words that [`Schedule::parse`] knows, which every version of the agent understands: `@daily`, and months by name.
-    #[must_use]
-    pub fn plain(text: &str) -> String {
-        let known = [
-            ("@yearly", "0 0 1 1 *"),
-            ("@annually", "0 0 1 1 *"),
-            ("@monthly", "0 0 1 * *"),
-            ("@weekly", "0 0 * * 0"),
-            ("@daily", "0 0 * * *"),
-            ("@midnight", "0 0 * * *"),
-            ("@hourly", "0 * * * *"),
-        ];
-        let mut words: Vec<String> = text.split_whitespace().map(str::to_ascii_lowercase).collect();
-        if let [word] = words.as_slice()
-            && let Some((_, plain)) = known.iter().find(|(name, _)| name == word)
-        {
-            return (*plain).to_owned();
+    /// Converts user input to the stored form. Every released agent can read the result unless it has a time zone.
+    ///
+    /// # Errors
+    /// The schedule is invalid, or this host does not know its time zone.
+    pub fn normalize(text: &str) -> Result<String, ScheduleError> {
+        let mut words: Vec<&str> = text.split_whitespace().collect();
+        let Some(first) = words.first().copied() else {
+            return Ok(String::new());
+        };
+        let mut zone = first
+            .strip_prefix("CRON_TZ=")
+            .or_else(|| first.strip_prefix("TZ="));
+        if zone.is_some() {
+            words.remove(0);
         }
-        if let [_, _, _, month, _] = words.as_mut_slice() {
-            let names = [
-                "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
-            ];
-            for (number, name) in (1..).zip(names) {
-                *month = month.replace(name, &number.to_string());
+        let first = words.first().ok_or(ScheduleError::Form)?.to_ascii_lowercase();
+        if matches!(first.as_str(), "every" | "@every") {
+            if zone.is_some() || words.last().is_some_and(|word| word.contains('/')) {
+                return Err(ScheduleError::IntervalWithZone);
             }
+            return normalize_interval(&words[1..].join(" "));
         }
-        words.join(" ")
+        if let Some((_, fields)) = MACROS.iter().find(|(name, _)| *name == first) {
+            words.splice(..1, fields.split(' '));
+        }
+        if zone.is_none() && words.len() == 6 {
+            zone = words.pop_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()));
+        }
+        let mut fields: Vec<String> = words.into_iter().map(str::to_ascii_lowercase).collect();
+        let [_, _, _, month, _] = fields.as_mut_slice() else {
+            return Err(ScheduleError::Form);
+        };
+        for (number, name) in (1..).zip(MONTHS) {
+            *month = month.replace(name, &number.to_string());
+        }
+        if let Some(name) = zone.filter(|name| !name.eq_ignore_ascii_case("UTC")) {
+            let found = TimeZone::get(name).ok();
+            // "localtime" can differ between nodes.
+            let canonical = found
+                .as_ref()
+                .and_then(TimeZone::iana_name)
+                .filter(|name| *name != "localtime");
+            fields.push(
+                canonical
+                    .ok_or_else(|| ScheduleError::Zone(name.to_owned()))?
+                    .to_owned(),
+            );
+        }
+        let stored = fields.join(" ");
+        Schedule::parse(&stored)?;
+        Ok(stored)
+    }
+
+    /// Whether `text` starts with a macro such as `@daily`.
+    #[must_use]
+    pub fn is_macro(text: &str) -> bool {
+        let first = text
+            .split_whitespace()
+            .next()
+            .unwrap_or_default()
+            .to_ascii_lowercase();
+        first == "@every" || MACROS.iter().any(|(name, _)| *name == first)
+    }
+
+    /// The name of the time zone, unless the schedule uses UTC.
+    #[must_use]
+    pub fn zone(&self) -> Option<&str> {
+        match self {
+            Schedule::Every(_) => None,
+            Schedule::Cron(cron) => cron.zone.as_deref(),
+        }
+    }
+
+    /// Whether this host lacks the time zone. Due times then use UTC: a backup at the wrong hour is better than none.
+    #[must_use]
+    pub fn zone_is_missing(&self) -> bool {
+        self.zone().is_some() && self.time_zone().is_none()
+    }
+
+    fn time_zone(&self) -> Option<TimeZone> {
+        TimeZone::get(self.zone()?).ok()
     }
 
     /// The last due time at or before `now`, and after `since`; milliseconds since 1970.
     #[must_use]
     pub fn last_due(&self, now: u64, since: u64) -> Option<u64> {
-        let found = match self {
-            Schedule::Every(length) => Some(now - now % length),
-            Schedule::Cron(cron) => {
-                let mut day = now / DAY_MS;
-                let mut latest = now % DAY_MS / MINUTE_MS;
-                loop {
-                    if let Some(minute) = cron.last_minute(day, latest) {
-                        break Some(day * DAY_MS + minute * MINUTE_MS);
-                    }
-                    if day * DAY_MS <= since {
-                        break None;
-                    }
-                    day -= 1;
-                    latest = 1439;
-                }
-            }
+        let found = match (self, self.time_zone()) {
+            (Schedule::Every(length), _) => Some(now - now % length),
+            (Schedule::Cron(cron), None) => cron.last_local(now, since),
+            (Schedule::Cron(cron), Some(zone)) => cron.last_in(&zone, now, since),
         };
         found.filter(|due| *due > since)
     }
@@ -130,28 +206,72 @@ impl Schedule {
     /// The first due time after `now`, milliseconds since 1970.
     #[must_use]
     pub fn next_after(&self, now: u64) -> Option<u64> {
-        match self {
-            Schedule::Every(length) => (now - now % length).checked_add(*length),
-            Schedule::Cron(cron) => {
-                let today = now / DAY_MS;
-                let mut earliest = now % DAY_MS / MINUTE_MS + 1;
-                for day in today..=today.checked_add(DAYS_AHEAD)? {
-                    if let Some(minute) = cron.first_minute(day, earliest) {
-                        return (day * DAY_MS).checked_add(minute * MINUTE_MS);
-                    }
-                    earliest = 0;
-                }
-                None
-            }
+        match (self, self.time_zone()) {
+            (Schedule::Every(length), _) => (now - now % length).checked_add(*length),
+            (Schedule::Cron(cron), None) => cron.next_local(now),
+            (Schedule::Cron(cron), Some(zone)) => cron.next_in(&zone, now),
         }
     }
 }
 
+// A "local" time is a clock reading in the schedule's time zone, in milliseconds since it read 1970-01-01 00:00.
 impl Cron {
+    fn last_in(&self, zone: &TimeZone, now: u64, since: u64) -> Option<u64> {
+        // After the clocks go back, a later local time than the current one has already occurred.
+        let offset = offset_ms(zone, now)?.max(offset_ms(zone, now.saturating_sub(DAY_MS))?);
+        let mut latest = now.checked_add_signed(offset)?;
+        loop {
+            let local = self.last_local(latest, since.saturating_sub(DAY_MS))?;
+            let due = first_reached(zone, local)?;
+            if due <= now {
+                return Some(due);
+            }
+            latest = local.checked_sub(1)?;
+        }
+    }
+
+    fn next_in(&self, zone: &TimeZone, now: u64) -> Option<u64> {
+        let mut local = now.saturating_add_signed(offset_ms(zone, now)?);
+        loop {
+            local = self.next_local(local)?;
+            let due = first_reached(zone, local)?;
+            if due > now {
+                return Some(due);
+            }
+        }
+    }
+
+    /// The last match at or before `now`. The search ends with the day of `since`.
+    fn last_local(&self, now: u64, since: u64) -> Option<u64> {
+        let mut latest = now % DAY_MS / MINUTE_MS;
+        for day in (since / DAY_MS..=now / DAY_MS).rev() {
+            if let Some(minute) = self.last_minute(day, latest) {
+                return Some(day * DAY_MS + minute * MINUTE_MS);
+            }
+            latest = 1439;
+        }
+        None
+    }
+
+    fn next_local(&self, now: u64) -> Option<u64> {
+        let today = now / DAY_MS;
+        let mut earliest = now % DAY_MS / MINUTE_MS + 1;
+        for day in today..=today + DAYS_AHEAD {
+            if let Some(minute) = self.first_minute(day, earliest) {
+                return day.checked_mul(DAY_MS)?.checked_add(minute * MINUTE_MS);
+            }
+            earliest = 0;
+        }
+        None
+    }
+
     fn matches_day(&self, day: u64) -> bool {
-        let (month, day_of_month) = month_and_day(day);
-        // 1970-01-01 was a Thursday.
-        let weekday = (day + 4) % 7;
+        // The calendar repeats every 400 years, so any clock reading maps into jiff's range.
+        const CYCLE_DAYS: u64 = 146_097;
+        let date = utc((day % CYCLE_DAYS * 86_400).cast_signed());
+        let [month, day_of_month, weekday] =
+            [date.month(), date.day(), date.weekday().to_sunday_zero_offset()]
+                .map(|number| u64::from(number.unsigned_abs()));
         let (of_month, of_week) = (has(self.days, day_of_month), has(self.weekdays, weekday));
         let fits = if self.either_day {
             of_month || of_week
@@ -182,6 +302,40 @@ fn has(bits: u64, value: u64) -> bool {
     bits >> value & 1 == 1
 }
 
+fn offset_ms(zone: &TimeZone, unix_ms: u64) -> Option<i64> {
+    let at = Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
+    Some(i64::from(zone.to_offset(at).seconds()) * 1_000)
+}
+
+/// The first instant at which clocks in `zone` read `local` or later. A time that daylight saving repeats or skips is
+/// therefore due exactly once.
+fn first_reached(zone: &TimeZone, local: u64) -> Option<u64> {
+    let local = utc((local / 1_000).cast_signed());
+    let candidates = zone.to_ambiguous_timestamp(local);
+    let skipped = matches!(candidates.offset(), AmbiguousOffset::Gap { .. });
+    let mut at = candidates.earlier().ok()?;
+    if skipped {
+        at = zone.following(at).next()?.timestamp();
+    }
+    u64::try_from(at.as_millisecond()).ok()
+}
+
+fn normalize_interval(text: &str) -> Result<String, ScheduleError> {
+    // A valid stored form is kept, because changing the text restarts the schedule.
+    let mut stored = text.to_ascii_lowercase();
+    if length_ms(&stored).is_err() {
+        let invalid = || ScheduleError::Length(text.to_owned());
+        stored = match Unit::Minutes.parse_with_unit(text).map_err(|_| invalid())? {
+            minutes if minutes.is_multiple_of(1_440) => format!("{}d", minutes / 1_440),
+            minutes if minutes.is_multiple_of(60) => format!("{}h", minutes / 60),
+            minutes => format!("{minutes}m"),
+        };
+        length_ms(&stored).map_err(|_| invalid())?;
+    }
+    Ok(format!("every {stored}"))
+}
+
+/// Reads the stored form of an interval exactly as released agents do.
 fn length_ms(text: &str) -> Result<u64, ScheduleError> {
     let wrong = || ScheduleError::Length(text.to_owned());
     let unit = match text.bytes().last() {
@@ -235,7 +389,7 @@ fn field(
         let mut value = first;
         while value <= last {
             bits |= 1 << value;
-            value += step;
+            value = step.saturating_add(value);
         }
     }
     Ok(bits)
@@ -259,160 +413,15 @@ fn weekdays(text: &str) -> Result<u64, ScheduleError> {
     Ok(bits | bits >> 7 & 1)
 }
 
-/// The month and the day of the month, `days` after 1970-01-01.
-fn month_and_day(days: u64) -> (u64, u64) {
-    // Counted from 1 March of the year 0, so that the leap day is the last day of a year of this count.
-    let days = days.saturating_add(719_468);
-    let day_of_era = days % 146_097;
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 {
-        month_from_march + 3
-    } else {
-        month_from_march - 9
-    };
-    (month, day)
-}
-
 impl fmt::Display for Schedule {
     /// For messages; the settings keep the operator's own words.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Schedule::Every(length) => write!(f, "every {} min", length / MINUTE_MS),
-            Schedule::Cron(_) => f.write_str("by the calendar"),
+            Schedule::Cron(_) => f.write_str("cron schedule"),
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    const HOUR: u64 = 3_600_000;
-    /// Saturday, 2026-11-21 00:00 UTC.
-    const DAY: u64 = 20_778 * DAY_MS;
-
-    fn schedule(text: &str) -> Schedule {
-        Schedule::parse(text).expect(text).expect(text)
-    }
-
-    #[test]
-    fn due_times_by_the_calendar() {
-        let cases = [
-            ("0 2 * * *", DAY + 3 * HOUR, DAY + 2 * HOUR, DAY + 26 * HOUR),
-            ("0 2 * * *", DAY + 2 * HOUR, DAY + 2 * HOUR, DAY + 26 * HOUR),
-            ("0 2 * * *", DAY + HOUR, DAY - 22 * HOUR, DAY + 2 * HOUR),
-            (
-                "30 */6 * * *",
-                DAY + HOUR,
-                DAY + HOUR / 2,
-                DAY + 6 * HOUR + HOUR / 2,
-            ),
-            // The Sunday before, and the next one.
-            ("0 0 * * 0", DAY, DAY - 6 * DAY_MS, DAY + DAY_MS),
-            ("0 0 * * sun", DAY, DAY - 6 * DAY_MS, DAY + DAY_MS),
-            ("0 0 * * 7", DAY, DAY - 6 * DAY_MS, DAY + DAY_MS),
-            ("0 0 * * mon-fri", DAY, DAY - DAY_MS, DAY + 2 * DAY_MS),
-            ("0 0 1 * *", DAY, DAY - 20 * DAY_MS, DAY + 10 * DAY_MS),
-            // The first of the month, or a Monday.
-            ("0 0 1 * mon", DAY, DAY - 5 * DAY_MS, DAY + 2 * DAY_MS),
-            (
-                "15,45 1 * * *",
-                DAY + HOUR + HOUR / 2,
-                DAY + HOUR + HOUR / 4,
-                DAY + HOUR + 3 * HOUR / 4,
-            ),
-            ("every 6h", DAY + 7 * HOUR, DAY + 6 * HOUR, DAY + 12 * HOUR),
-            ("every 1d", DAY, DAY, DAY + DAY_MS),
-        ];
-        for (text, now, last, next) in cases {
-            assert_eq!(schedule(text).last_due(now, 0), Some(last), "{text} before {now}");
-            assert_eq!(schedule(text).next_after(now), Some(next), "{text} after {now}");
-        }
-    }
-
-    #[test]
-    fn what_was_due_before_the_schedule_was_set_is_not_due() {
-        let daily = schedule("0 2 * * *");
-        assert_eq!(daily.last_due(DAY + HOUR, DAY - 22 * HOUR), None);
-        assert_eq!(daily.last_due(DAY + HOUR, DAY - 23 * HOUR), Some(DAY - 22 * HOUR));
-        assert_eq!(schedule("every 6h").last_due(DAY + HOUR, DAY), None);
-    }
-
-    #[test]
-    fn cron_s_other_words_are_known() {
-        for (text, plain) in [
-            ("@daily", "0 0 * * *"),
-            ("@Hourly", "0 * * * *"),
-            ("0 2  1 JAN,jul *", "0 2 1 1,7 *"),
-            ("0 0 * * mon", "0 0 * * mon"),
-            ("every 6h", "every 6h"),
-            ("@reboot", "@reboot"),
-        ] {
-            assert_eq!(Schedule::plain(text), plain);
-        }
-        assert!(Schedule::parse(&Schedule::plain("@reboot")).is_err());
-        // Every other day, and of those the Mondays: 2026-11-23 is one.
-        assert_eq!(schedule("0 0 */2 * mon").next_after(DAY), Some(DAY + 2 * DAY_MS));
-        assert_eq!(
-            schedule("0 0 */2 * mon").next_after(DAY + 2 * DAY_MS),
-            Some(DAY + 16 * DAY_MS)
-        );
-    }
-
-    #[test]
-    fn a_leap_day_is_found_and_no_day_is_refused() {
-        let leap = schedule("0 0 29 2 *");
-        // 2028-02-29.
-        assert_eq!(leap.next_after(DAY), Some(21_243 * DAY_MS));
-        assert_eq!(Schedule::parse("0 0 30 2 *"), Err(ScheduleError::Never));
-    }
-
-    #[test]
-    fn what_cannot_be_meant_is_refused() {
-        for text in [
-            "daily",
-            "every",
-            "every 6",
-            "every 0h",
-            "every 400d",
-            "every 1x",
-            "0 2 * *",
-            "60 2 * * *",
-            "0 24 * * *",
-            "0 0 0 * *",
-            "0 0 * 13 *",
-            "0 0 * * 8",
-            "*/0 * * * *",
-            "5-1 * * * *",
-            "x * * * *",
-            "0 0 * * xyz",
-        ] {
-            assert!(Schedule::parse(text).is_err(), "{text} was taken");
-        }
-        assert_eq!(Schedule::parse("  "), Ok(None));
-    }
-
-    proptest! {
-        #[test]
-        fn the_next_due_time_is_the_last_one_once_it_has_come(
-            minute in 0..60_u64, hour in 0..24_u64, now in 0..4_102_444_800_000_u64,
-        ) {
-            let schedule = schedule(&format!("{minute} {hour} * * *"));
-            let next = schedule.next_after(now).expect("each day has one");
-            prop_assert!(next > now && next - now <= DAY_MS);
-            prop_assert_eq!(schedule.last_due(next, 0), Some(next));
-            prop_assert_eq!(schedule.last_due(next - 1, 0).is_none_or(|last| last <= now), true);
-        }
-
-        #[test]
-        fn rubbish_is_refused_or_has_due_times(text in mangled::text("*/15 2-4 1,15 * mon")) {
-            if let Ok(Some(schedule)) = Schedule::parse(&text) {
-                prop_assert!(schedule.next_after(DAY).is_some());
-            }
-        }
-    }
-}
+mod tests;

@@ -1,6 +1,7 @@
 //! Times as people write them. A zone must be given: the operator's, the server's and UTC are rarely the same.
 
-const DAY: i64 = 86_400;
+use agent_core::units::{UNIX_EPOCH, utc};
+use jiff::civil::Date;
 
 /// Reads `2026-11-21 14:03:00+01`, also with `T`, fractions of a second, `Z`, `+01:30` and zones by name such as
 /// `Europe/Paris`: ms since 1970. `None` for anything else, a time without a zone included.
@@ -13,7 +14,8 @@ pub fn parse(text: &str) -> Option<i64> {
 #[must_use]
 pub fn parse_exactly(text: &str) -> Option<i64> {
     let text = text.trim();
-    let (date, rest) = text.split_once([' ', 'T'])?;
+    let (date, rest) = text.split_once([' ', 'T', 't'])?;
+    let rest = rest.trim_start();
     let (year, rest_of_date) = date.split_once('-')?;
     let (month, day) = rest_of_date.split_once('-')?;
     let zone_at = rest.find(|c: char| !(c.is_ascii_digit() || matches!(c, ':' | '.')))?;
@@ -34,8 +36,12 @@ pub fn parse_exactly(text: &str) -> Option<i64> {
     if clock.next().is_some() || year.len() != 4 {
         return None;
     }
-    let days = days(year.parse().ok()?, digits(month, 12)?, digits(day, 31)?)?;
-    let there = days * DAY + hour * 3600 + minute * 60 + second;
+    let (month, day) = (
+        i8::try_from(digits(month, 12)?).ok()?,
+        i8::try_from(digits(day, 31)?).ok()?,
+    );
+    let date = Date::new(year.parse().ok()?, month, day).ok()?;
+    let there = date.duration_since(UNIX_EPOCH.date()).as_secs() + hour * 3600 + minute * 60 + second;
     let zone = zone.trim();
     let seconds = there - offset(zone).or_else(|| offset_by_name(zone, there))?;
     Some(seconds * 1_000_000 + fraction)
@@ -62,19 +68,14 @@ pub fn show_exactly(us: i64) -> String {
 }
 
 fn show_seconds(seconds: i64) -> String {
-    let (day, clock) = (seconds.div_euclid(DAY), seconds.rem_euclid(DAY));
-    let (year, month, date) = civil(day);
-    let (hour, minute, second) = (clock / 3600, clock / 60 % 60, clock % 60);
-    format!("{year:04}-{month:02}-{date:02} {hour:02}:{minute:02}:{second:02}")
+    utc(seconds).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
 /// Seconds east of Greenwich in a zone of the machine's tables, when its clocks show `there`, seconds since they showed 1970. An hour
 /// that comes twice is taken for the second one and an hour that is left out for one before the change, as PostgreSQL does.
 fn offset_by_name(zone: &str, there: i64) -> Option<i64> {
     let zone = jiff::tz::TimeZone::get(zone).ok()?;
-    let shown = jiff::Timestamp::from_second(there).ok()?;
-    let shown = jiff::tz::Offset::UTC.to_datetime(shown);
-    let offset = match zone.to_ambiguous_timestamp(shown).offset() {
+    let offset = match zone.to_ambiguous_timestamp(utc(there)).offset() {
         jiff::tz::AmbiguousOffset::Unambiguous { offset } => offset,
         jiff::tz::AmbiguousOffset::Gap { before, .. } => before,
         jiff::tz::AmbiguousOffset::Fold { after, .. } => after,
@@ -92,7 +93,7 @@ fn digits(text: &str, most: i64) -> Option<i64> {
 
 /// Seconds east of Greenwich.
 fn offset(zone: &str) -> Option<i64> {
-    if matches!(zone, "Z" | "UTC") {
+    if matches!(zone, "Z" | "z" | "UTC" | "utc") {
         return Some(0);
     }
     let (sign, rest) = match zone.strip_prefix('-') {
@@ -105,38 +106,6 @@ fn offset(zone: &str) -> Option<i64> {
         None => (rest, "0"),
     };
     Some(sign * (digits(hours, 15)? * 3600 + digits(minutes, 59)? * 60))
-}
-
-/// Days since 1970 (Howard Hinnant's days_from_civil).
-fn days(year: i64, month: i64, day: i64) -> Option<i64> {
-    if month < 1 || day < 1 {
-        return None;
-    }
-    let shifted = if month <= 2 { year - 1 } else { year };
-    let era = shifted.div_euclid(400);
-    let of_era = shifted.rem_euclid(400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let days = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468;
-    // The 31st of April and the like come back as another day.
-    (civil(days) == (year, month, day)).then_some(days)
-}
-
-/// Year, month and day of the month of a number of days since 1970.
-pub(crate) fn civil(day: i64) -> (i64, i64, i64) {
-    let shifted = day + 719_468;
-    let era = shifted.div_euclid(146_097);
-    let of_era = shifted.rem_euclid(146_097);
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_index = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month_index + 2) / 5 + 1;
-    let month = if month_index < 10 {
-        month_index + 3
-    } else {
-        month_index - 9
-    };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    (year, month, day)
 }
 
 #[cfg(test)]
@@ -153,6 +122,10 @@ mod tests {
             ("2026-11-21 01:53:19-05:30", 1_795_245_799_000),
             ("2026-11-21 12:53:19.123456+0530", 1_795_245_799_123),
             ("2024-02-29 00:00+00", 1_709_164_800_000),
+            ("2024-2-29t0:00z", 1_709_164_800_000),
+            ("2016-12-31 23:59:60Z", 1_483_228_800_000),
+            ("9999-12-31 23:59:59Z", 253_402_300_799_000),
+            ("1969-12-31 23:59:59.5Z", -500),
         ] {
             assert_eq!(parse(text), Some(ms), "{text}");
             assert_eq!(parse(&show(ms)), Some(ms), "{}", show(ms));

@@ -18,7 +18,7 @@ use crate::secrets::new_secrets;
 use crate::wall_time::stamp as now;
 use agent_core::cluster::{
     AccessChange, Command, Member, MemberKind, PlannedSwitchover, TARGET_MAX_AGE, UPGRADE_LEVEL,
-    keeps_all_slots,
+    keeps_all_slots, normalize_tag,
 };
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
@@ -373,7 +373,10 @@ impl Control for ControlService {
         let request = request_id(request)?;
         let state = self.consensus.state();
         understood(&state, "setting tags with pgctl")?;
-        let set = set.into_iter().map(|(name, value)| (name, Some(value)));
+        let set = set
+            .into_iter()
+            .map(normalize_tag)
+            .map(|(name, value)| (name, Some(value)));
         self.change(Command::TagMember {
             request,
             node: member(&state, &name)?,

@@ -91,10 +91,7 @@ pub(super) fn assigned(settings: &Settings, assignments: &[wire::Assignment]) ->
                 let near = nearest(key, SETTING_KEYS.iter().map(|known| known.name));
                 problems.push(match near {
                     Some(near) => format!("{error}; did you mean {near}?"),
-                    None => format!(
-                        "{error}; \"pgctl config show\" lists the settings, and PostgreSQL parameters \
-                         need the prefix \"postgres.\""
-                    ),
+                    None => format!("{error}; \"pgctl config show\" lists the settings"),
                 });
             }
             Err(error) => problems.push(error.to_string()),

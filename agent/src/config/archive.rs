@@ -16,10 +16,7 @@ pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
             .and_then(|repository| repository.check().map(|()| repository));
         match read {
             Ok(repository) if !names.insert(repository.name.clone()) => {
-                let text = format!(
-                    "the name {} is there twice: names must be unique",
-                    repository.name
-                );
+                let text = format!("repository name \"{}\" is listed twice", repository.name);
                 reader.problem(REPOSITORIES, text);
             }
             Ok(repository) => found.push(repository),

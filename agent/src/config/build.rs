@@ -7,7 +7,7 @@ use super::reader::{Reader, scalar};
 use super::{contradictions, nearest};
 use crate::other_site;
 use ::config::{Value, ValueKind};
-use agent_core::cluster::{OtherSite, SETTING_KEYS, Settings, SettingsError};
+use agent_core::cluster::{AssignError, OtherSite, SETTING_KEYS, Settings, SettingsError, normalize_tag};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
@@ -83,7 +83,7 @@ fn node(reader: &mut Reader) -> Option<Node> {
         reader.not_allowed("node.name");
     }
     let state_dir = path(reader, "node.state_dir", true);
-    let tags = reader.table("node.tags");
+    let tags = reader.table("node.tags").into_iter().map(normalize_tag).collect();
     let nofailover = reader.truth("node.nofailover");
     Some(Node {
         name: name?,
@@ -110,7 +110,7 @@ fn cluster(reader: &mut Reader) -> Option<Cluster> {
     if !reader.is_given("cluster.members") {
         reader.problem(
             "cluster.members",
-            "it is missing: list the nodes, such as [{ name = \"n1\", peer = \"10.0.0.1:7432\" }, ...]",
+            "required key is missing; specify [{ name = \"n1\", peer = \"10.0.0.1:7432\" }, ...]",
         );
         return None;
     }
@@ -167,7 +167,7 @@ fn member(reader: &mut Reader, index: usize, entry: &Value) -> Option<ClusterMem
     if !is_node_name(&name) {
         reader.problem(
             KEY,
-            format!("{place}: name = {name:?} must be 1 to 40 of a-z 0-9 _ -"),
+            format!("{place}: name = {name:?} must be 1 to 40 characters from a-z 0-9 _ -"),
         );
     }
     let given = table.get("peer").and_then(scalar).unwrap_or_default();
@@ -199,23 +199,20 @@ fn check_members(reader: &mut Reader, members: &[ClusterMember]) {
         if !names.insert(&member.name) {
             reader.problem(
                 "cluster.members",
-                format!("the name {} is there twice: names must be unique", member.name),
+                format!("member name \"{}\" is listed twice", member.name),
             );
         }
         if !peers.insert(&member.peer) {
             reader.problem(
                 "cluster.members",
-                format!(
-                    "the peer {} is there twice: addresses must be unique",
-                    member.peer
-                ),
+                format!("peer address \"{}\" is listed twice", member.peer),
             );
         }
     }
     if members.iter().all(|member| member.witness) {
         reader.problem(
             "cluster.members",
-            "all are witnesses: at least one node must have a PostgreSQL",
+            "all members are witnesses; at least one must run PostgreSQL",
         );
     }
 }
@@ -232,8 +229,8 @@ fn peer(reader: &mut Reader, own: Option<&ClusterMember>, stranger: bool) -> Opt
             None => {
                 reader.problem(
                     "peer.advertise",
-                    "it is missing: this node is not in cluster.members and listens on all addresses, so say under \
-                     which host:port the others reach it",
+                    "required key is missing; specify the host:port at which other agents reach this \
+                     node, because it is not in cluster.members and listens on all addresses",
                 );
                 return None;
             }
@@ -276,10 +273,7 @@ fn security(reader: &mut Reader) -> Security {
         ("security.key", path(reader, "security.key", false)),
     ];
     if secret_file.is_some() && files.iter().any(|(_, file)| file.is_some()) {
-        reader.problem(
-            "security.ca",
-            "there is a secret as well (security.secret_file): choose one of them",
-        );
+        reader.problem("security.ca", "cannot be combined with security.secret_file");
     }
     let pki = all_or_none(reader, files).map(|[ca, certificate, key]| Pki { ca, certificate, key });
     Security {
@@ -296,7 +290,10 @@ fn all_or_none<const N: usize>(
 ) -> Option<[PathBuf; N]> {
     if files.iter().any(|(_, file)| file.is_some()) {
         for (name, _) in files.iter().filter(|(_, file)| file.is_none()) {
-            reader.problem(name, "it is missing: the files beside it are of no use alone");
+            reader.problem(
+                name,
+                "key is missing; this section's TLS files must be set together",
+            );
         }
     }
     let given: Option<Vec<PathBuf>> = files.into_iter().map(|(_, file)| file).collect();
@@ -314,8 +311,8 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
             if address.is_none() {
                 reader.problem(
                     "postgres.advertise",
-                    "it is missing: the server listens on all addresses, so say under which host:port clients and \
-                     standbys reach it",
+                    "required key is missing; specify the host:port at which clients and standbys \
+                     reach the server, because it listens on all addresses",
                 );
             }
             address
@@ -328,7 +325,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
         let most = SOCKET_PATH_MAX - SOCKET_NAME_LEN;
         reader.problem(
             "postgres.socket_dir",
-            format!("it is too long for a Unix socket: at most {most} bytes"),
+            format!("path is too long for a Unix-domain socket (maximum {most} bytes)"),
         );
     }
     let names = names(reader);
@@ -342,10 +339,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     for (name, value) in &parameters {
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.');
         if name.is_empty() || !name.chars().all(plain) {
-            reader.problem(
-                "postgres.parameters",
-                format!("{name:?} is no name of a server setting"),
-            );
+            reader.problem("postgres.parameters", format!("invalid parameter name {name:?}"));
         }
         if value.contains(['\n', '\r', '\0']) {
             reader.problem(
@@ -382,7 +376,7 @@ fn names(reader: &mut Reader) -> Vec<String> {
             Ok(name) if !name.is_empty() && name.chars().all(fits) => names.push(name),
             _ => reader.problem(
                 "postgres.names",
-                format!("{value} is no name or address of a host, such as \"db.example.com\""),
+                format!("invalid host name or address \"{value}\""),
             ),
         }
     }
@@ -413,7 +407,7 @@ fn tablespace_map(reader: &mut Reader) -> BTreeMap<PathBuf, PathBuf> {
     if places.windows(2).any(|two| two[1].starts_with(two[0])) {
         reader.problem(
             "postgres.tablespace_map",
-            "two tablespaces of one node cannot have the same place, nor one lie in another",
+            "tablespace directories cannot be identical or nested",
         );
     }
     map
@@ -441,7 +435,10 @@ fn hba(reader: &mut Reader) -> Vec<String> {
             let place = index + 1;
             reader.problem(
                 "postgres.hba",
-                format!("line {place} = {text:?} is no line of pg_hba.conf, such as \"host all all 10.0.0.0/8 scram-sha-256\""),
+                format!(
+                    "invalid pg_hba.conf entry {text:?} at position {place}; expected an entry such as \
+                 \"host all all 10.0.0.0/8 scram-sha-256\""
+                ),
             );
         } else {
             lines.push(text.to_owned());
@@ -468,11 +465,12 @@ fn bootstrap(reader: &mut Reader) -> Settings {
         // By itself on otherwise good settings, so that each wrong value is found, not only the first.
         let mut alone = Settings::default();
         match alone.assign(setting.name, &text).map(|()| alone.validate()) {
+            Err(AssignError::BadValue { reason, .. }) => reader.problem(&key, reason),
             Err(_) => reader.not_allowed(&key),
             Ok(Err(SettingsError::OutOfRange {
                 key: range_of, range, ..
             })) if range_of == setting.name => {
-                reader.problem(&key, format!("it must be {range}"));
+                reader.problem(&key, format!("must be {range}"));
             }
             Ok(Ok(()) | Err(_)) => {
                 // It was taken a moment ago, and the form does not depend on the other values.
@@ -484,7 +482,7 @@ fn bootstrap(reader: &mut Reader) -> Settings {
         reader.problem(
             "bootstrap.timing",
             format!(
-                "it breaks \"{}\": {}; choose a profile (lan-fast, default, wan) or raise promise_ms",
+                "{}: {}; choose a profile (lan-fast, default, wan) or raise promise_ms",
                 broken.rule, broken.arithmetic
             ),
         );
@@ -525,7 +523,7 @@ pub(super) fn path(reader: &mut Reader, key: &str, required: bool) -> Option<Pat
     if !path.is_absolute() || climbs || text.contains(['\n', '\0', '\'']) {
         reader.problem(
             key,
-            "it must be an absolute path, without \"..\", quotes or line breaks",
+            "must be an absolute path, without \"..\", quotes or line breaks",
         );
         return None;
     }
@@ -543,7 +541,7 @@ fn listen(reader: &mut Reader, key: &str, default: &str) -> Option<SocketAddr> {
         _ => {
             reader.problem(
                 key,
-                format!("it must be IP:port, such as {default} (0.0.0.0 for all addresses)"),
+                format!("must be IP:port, such as {default} (0.0.0.0 for all addresses)"),
             );
             None
         }
@@ -568,7 +566,7 @@ fn advertise(reader: &mut Reader, key: &str) -> Given {
         _ => {
             reader.problem(
                 key,
-                "it must be host:port under which others reach this node, such as 10.0.0.1:5432",
+                "must be the host:port at which other hosts reach this node, such as 10.0.0.1:5432",
             );
             Given::Wrong
         }

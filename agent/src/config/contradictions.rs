@@ -17,7 +17,7 @@ fn check_witness(reader: &mut Reader, config: &NodeConfig, own: Option<&ClusterM
         reader.problem(
             "cluster.members",
             format!(
-                "{} is a witness and has a [postgres] section: remove one of the two",
+                "witness \"{}\" cannot have a [postgres] section; remove the section or witness = true",
                 own.name
             ),
         );
@@ -26,13 +26,13 @@ fn check_witness(reader: &mut Reader, config: &NodeConfig, own: Option<&ClusterM
         reader.problem(
             "cluster.members",
             format!(
-                "{} has no [postgres] section: add one, or say witness = true",
+                "node \"{}\" has no [postgres] section; add one, or set witness = true",
                 own.name
             ),
         );
     }
     if config.postgres.is_none() && config.node.nofailover {
-        reader.problem("node.nofailover", "a witness is never promoted anyway: remove it");
+        reader.problem("node.nofailover", "does not apply to a witness; remove the key");
     }
 }
 
@@ -45,14 +45,14 @@ fn check_paths(reader: &mut Reader, config: &NodeConfig) {
         reader.problem(
             "node.state_dir",
             format!(
-                "it and postgres.data_dir = {:?} must lie beside each other: a new copy of the data directory must \
-                 not touch the agent's vote",
+                "must not overlap postgres.data_dir ({:?}), because reinitializing the data directory \
+                 must not affect the agent's Raft state",
                 postgres.data_dir.display().to_string()
             ),
         );
     }
     if inside(&postgres.socket_dir, &postgres.data_dir) {
-        reader.problem("postgres.socket_dir", "it must lie outside of the data directory");
+        reader.problem("postgres.socket_dir", "must be outside the data directory");
     }
 }
 
@@ -74,7 +74,7 @@ fn check_ports(reader: &mut Reader, config: &NodeConfig) {
             if address.port() == taken.port() && meet {
                 reader.problem(
                     key,
-                    format!("{other} listens on {taken} already: choose another port"),
+                    format!("address {taken} is already used by {other}; choose another port"),
                 );
             }
         }
@@ -88,20 +88,24 @@ pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
     let data = members.iter().filter(|member| !member.witness).count();
     if members.len().is_multiple_of(2) {
         warnings.push(format!(
-            "{} members survive no more losses than {} would: add a witness, or leave one out",
+            "{} members tolerate no more failures than {}; add a witness or remove a member",
             members.len(),
             members.len() - 1
         ));
     }
     if data < 2 && members.iter().any(|member| member.name == config.node.name) {
-        warnings.push("only one member has a PostgreSQL: there is nothing to fail over to".to_owned());
+        warnings.push("only one member runs PostgreSQL, so failover is not possible".to_owned());
     }
     if config
         .postgres
         .as_ref()
         .is_some_and(|postgres| postgres.hba.is_empty())
     {
-        warnings.push("postgres.hba is empty: clients can connect from this host alone".to_owned());
+        warnings.push(
+            "postgres.hba is empty: only local clients can connect, unless the cluster setting \
+         postgres.hba allows others"
+                .to_owned(),
+        );
     }
     match &config.security {
         Security {
@@ -109,12 +113,14 @@ pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
             pki: None,
             ..
         } => warnings.push(format!(
-            "the port {} is open: whoever reaches it can do everything with this cluster and its data. Write a secret with `pgctl \
-             secret new`, and name its file in security.secret_file (docs/security.md)",
+            "authentication is disabled on {}: any client that reaches this port has full control of \
+             the cluster and its data; create a secret with \"pgctl secret new\" and set \
+             security.secret_file (see docs/security.md)",
             config.peer.listen
         )),
         Security { plaintext: true, .. } => warnings.push(format!(
-            "the port {} is still open to those without the secret: once every agent has it, remove security.plaintext",
+            "unauthenticated clients are still accepted on {}; remove security.plaintext once every \
+             agent has the secret",
             config.peer.listen
         )),
         Security { .. } => {}
@@ -123,8 +129,8 @@ pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
         && !postgres.listen.ip().is_unspecified()
     {
         warnings.push(format!(
-            "the server listens on {} alone, so that nobody reaches it by {addresses}: set postgres.listen = \"0.0.0.0:{}\", and \
-             postgres.advertise to this node's own address",
+            "PostgreSQL listens only on {} and is unreachable at virtual IP {addresses}; set \
+             postgres.listen = \"0.0.0.0:{}\" and set postgres.advertise to this node's address",
             postgres.listen,
             postgres.listen.port()
         ));
@@ -136,14 +142,15 @@ pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
             .watchdog_check(config.fencing.watchdog_timeout_s);
         for check in checks.into_iter().filter(|check| !check.holds) {
             warnings.push(format!(
-                "the terms of [bootstrap] leave the watchdog no room, and it is not armed under them: {}: {}",
+                "the watchdog cannot be armed with the lease timing in [bootstrap]: {}: {}",
                 check.rule, check.arithmetic
             ));
         }
     }
     if !members.iter().any(|member| member.name == config.node.name) {
         warnings.push(format!(
-            "{} is not in cluster.members: it will wait until `pgctl member add {}` has been run",
+            "node \"{}\" is not in cluster.members and waits to join until you run \"pgctl member add \
+             {}\"",
             config.node.name, config.node.name
         ));
     }

@@ -15,309 +15,326 @@ pub(super) struct Key {
 const KEYS: &[(&str, &str, &str, &str)] = &[
     (
         "node.name",
-        "1 to 40 of a-z 0-9 _ -",
+        "1 to 40 characters from a-z 0-9 _ -",
         "required",
-        "This node's name, unique in the cluster. It is kept for the life of the node.",
+        "Name of this node. It must be unique in the cluster and cannot be changed.",
     ),
     (
         "node.state_dir",
         "an absolute path, outside of the data directory",
         "required",
-        "Where the agent keeps its Raft log, vote and pledge. Losing it means that the node must be removed and added again.",
+        "Directory for the agent's Raft log, vote and pledge. If it is lost, remove the node and add \
+         it again.",
     ),
     (
         "node.tags",
-        "a table of texts",
+        "a table of strings",
         "{}",
-        "Tags of your own, for `pgctl list` and for `/replica?tag_NAME=VALUE`.",
+        "Node tags, shown by `pgctl list` and matched by `/replica?tag_NAME=VALUE`.",
     ),
     (
         "node.nofailover",
         "true or false",
         "false",
-        "Never promote this node by itself; an operator still can.",
+        "Exclude this node from automatic failover. It can still be promoted manually.",
     ),
     (
         "cluster.name",
-        "1 to 60 of a-z A-Z 0-9 _ . -",
+        "1 to 60 characters from a-z A-Z 0-9 _ . -",
         "required",
-        "The cluster's name, the same on every node.",
+        "Name of the cluster. Use the same value on every node.",
     ),
     (
         "cluster.members",
         "a list of { name, peer, witness }",
         "required",
-        "The nodes that form the cluster at its very first start, with the `host:port` of their agents' gRPC ports; \
-         `witness = true` for a node without PostgreSQL. On a node that is added later: the nodes to ask.",
+        "Initial members of the cluster, each with the `host:port` of its agent's gRPC listener. Set \
+         `witness = true` for a node without PostgreSQL. On a node added later, list the members to \
+         contact.",
     ),
     (
         "cluster.refuses_clients",
         "true or false",
         "false",
-        "A cluster that is founded with it lets no client in until it is told to: a major upgrade makes such ones. Later it means nothing.",
+        "Reject client connections until they are explicitly enabled. Used by major version upgrades. \
+         Read only at bootstrap.",
     ),
     (
         "cluster.awaits_data",
         "true or false",
         "false",
-        "A cluster that is founded with it makes no database: `pgctl upgrade` brings one to a node. Later it means nothing.",
+        "Skip `initdb` and wait for `pgctl upgrade` to supply a data directory. Read only at \
+         bootstrap.",
     ),
     (
         "cluster.follows",
         "a connection string",
         "",
-        "A cluster that is founded with it is a copy of the one whose servers it names, and follows that one until `pgctl site promote`: \
-         host, port, user and password of a role with REPLICATION there, and sslmode and its files. Later it means nothing: `pgctl site \
-         follow`.",
+        "Bootstrap a standby cluster that replicates from these servers until `pgctl site promote`. \
+         Specify host, port, the user and password of a REPLICATION role, and sslmode with its files. \
+         After bootstrap, use `pgctl site follow`.",
     ),
     (
         "cluster.follows_slot",
         "text",
         "",
-        "A physical replication slot that you have made there for it.",
+        "Existing physical replication slot to use on the source cluster.",
     ),
     (
         "peer.listen",
         "IP:port",
         "0.0.0.0:7432",
-        "Where the agent listens for other agents and for `pgctl`: TCP, and UDP for the lease.",
+        "Listen address for other agents and `pgctl` (TCP) and for the lease (UDP).",
     ),
     (
         "peer.advertise",
         "host:port",
         "this node's `peer` in cluster.members",
-        "How other agents reach this one. Required on a node that is not in cluster.members and listens on all addresses.",
+        "Address at which other agents reach this one. Required if the node is not in \
+         `cluster.members` and listens on all addresses.",
     ),
     (
         "http.listen",
         "IP:port",
         "0.0.0.0:8008",
-        "Where the agent answers health checks and metrics.",
+        "Listen address for health checks and metrics.",
     ),
     (
         "http.advertise",
         "host:port",
         "the host of peer.advertise, the port of http.listen",
-        "How others reach that port.",
+        "Address at which other hosts reach the HTTP listener.",
     ),
     (
         "http.certificate",
         "an absolute path",
         "none: no TLS",
-        "A certificate in PEM, with the steps to its authority behind it: with it that port also speaks TLS. Read again when it changes.",
+        "PEM certificate, followed by any intermediate certificates. If set, the HTTP port also \
+         accepts TLS. Reloaded when the file changes.",
     ),
     (
         "http.key",
         "an absolute path",
         "required with http.certificate",
-        "The key of that certificate, in PEM.",
+        "PEM private key of the certificate.",
     ),
     (
         "security.secret_file",
         "an absolute path",
-        "none: whoever reaches peer.listen may do everything",
-        "The file of the cluster's secret, which `pgctl secret new` writes: the same on every node, readable by the agent and by nobody \
-         who may not administer the cluster. With it agents and `pgctl` prove who they are to each other, and speak TLS. The file is \
-         read again when it changes. docs/security.md has the steps for a cluster that runs already.",
+        "none: authentication on peer.listen is disabled",
+        "File with the cluster secret, created by `pgctl secret new`. Agents and `pgctl` use it for \
+         mutual authentication and TLS. Install the same file on every node, readable only by the \
+         agent and administrators. Reloaded when it changes. To enable it on a running cluster, see \
+         [Security](security.md).",
     ),
     (
         "security.ca",
         "an absolute path",
         "none",
-        "Instead of a secret, the certificates in PEM of an authority of your own: see docs/security.md. Read again when it changes, like the next two.",
+        "PEM certificates of your own certificate authority (CA), as an alternative to a cluster \
+         secret; see [Security](security.md). The CA, certificate and key files are reloaded when they \
+         change.",
     ),
     (
         "security.certificate",
         "an absolute path",
         "required with security.ca",
-        "This node's certificate in PEM, with the steps to its authority behind it. One of its subjectAltNames is agent.pgctl.internal.",
+        "This node's PEM certificate, followed by any intermediate certificates. Its subjectAltName \
+         must include `agent.pgctl.internal`.",
     ),
     (
         "security.key",
         "an absolute path",
         "required with security.ca",
-        "The key of that certificate, in PEM.",
+        "PEM private key of the certificate.",
     ),
     (
         "security.plaintext",
         "refused or accepted",
         "refused",
-        "Whether those without the secret are let in as well, with every right. For the time in which not every agent has it.",
+        "Whether to accept unauthenticated clients, with full privileges. Use `accepted` only while \
+         distributing the secret to the agents.",
     ),
     (
         "postgres.data_dir",
         "an absolute path",
         "required",
-        "The data directory. No [postgres] at all makes the node a witness.",
+        "PostgreSQL data directory. A node without a `[postgres]` section is a witness.",
     ),
     (
         "postgres.bin_dir",
         "an absolute path",
         "the newest version found",
-        "Where `postgres`, `initdb`, `pg_basebackup` and `pg_rewind` are.",
+        "Directory containing `postgres`, `initdb`, `pg_basebackup` and `pg_rewind`.",
     ),
     (
         "postgres.listen",
         "IP:port",
         "0.0.0.0:5432",
-        "Where the server listens.",
+        "Listen address of PostgreSQL.",
     ),
     (
         "postgres.advertise",
         "host:port",
-        "postgres.listen, where that is one address; else required",
-        "How clients and standbys reach the server.",
+        "postgres.listen if that is a specific address; otherwise required",
+        "Address at which clients and standbys reach PostgreSQL.",
     ),
     (
         "postgres.socket_dir",
         "an absolute path",
         "/run/pgctl",
-        "Where the server's Unix socket is.",
+        "Directory for PostgreSQL's Unix-domain socket.",
     ),
     (
         "postgres.adopt_running",
         "true or false",
         "false",
-        "A server that runs already when the cluster is founded becomes its primary, or a standby, without a restart. Nothing else may start or \
-         stop it from then on.",
+        "At bootstrap, adopt a running server as the primary or a standby without restarting it. From \
+         then on, only the agent may start or stop it.",
     ),
     (
         "postgres.names",
         "a list of names and addresses",
         "[]",
-        "By which clients reach the server besides postgres.advertise and this host's name: an address that follows the primary, a name in \
-         the DNS. They stand in the certificate that the server gets from the cluster's secret.",
+        "DNS names and IP addresses, such as a virtual IP, to add to the server certificate derived \
+         from the cluster secret. `postgres.advertise` and the host name are always included.",
     ),
     (
         "postgres.os_user",
         "a user name",
         "the agent's own user",
-        "The user that the server runs as; needed only where the agent runs as root.",
+        "Operating system user that runs PostgreSQL. Needed only if the agent runs as root.",
     ),
     (
         "postgres.superuser",
         "a role name",
         "postgres",
-        "The superuser that the agent connects as, over the Unix socket: the one that `initdb --username` was told. The agent needs \
-         no password.",
+        "Superuser that the agent connects as, over the Unix-domain socket and without a password. \
+         This is the role given to `initdb --username`.",
     ),
     (
         "postgres.hba",
         "a list of lines",
         "[]",
-        "Lines for pg_hba.conf, after those that replication needs.",
+        "`pg_hba.conf` entries, placed after those required for replication.",
     ),
     (
         "postgres.parameters",
         "a table",
         "{}",
-        "Server settings, as in postgresql.conf. The ones that safety depends on are the agent's. What does not take effect, and why, is told by `pgctl list` and `pgctl explain`.",
+        "PostgreSQL parameters, as in `postgresql.conf`. The agent overrides parameters that safety \
+         depends on. `pgctl list` and `pgctl explain` report values that do not take effect, and why.",
     ),
     (
         "postgres.wal_dir",
         "an absolute path",
-        "where the last data directory had it",
-        "The folder, on a disk of its own, that a new data directory's pg_wal goes to: after a copy, a restore, and when the cluster is \
-         created. Each has a subfolder there; a link in the data directory leads to it.",
+        "the location used by the previous data directory",
+        "Directory on a separate disk for `pg_wal`, applied at bootstrap, reinitialization and \
+         restore. Each new data directory gets a subdirectory there and a symbolic link to it.",
     ),
     (
         "postgres.tablespace_map",
         "a table of absolute paths",
         "{}",
-        "Where this node has a tablespace that other nodes have elsewhere, by its path there: \"/mnt/fast\" = \"/srv/fast\". For new copies of the data; needed where nodes share a machine.",
+        "Maps tablespace paths on other nodes to paths on this node: `\"/mnt/fast\" = \"/srv/fast\"`. \
+         Applies to new copies of the data directory. Required if nodes share a host.",
     ),
     (
         "fencing.kernel_lease",
         "off, automatic or required",
         "automatic",
-        "Let clients of the server through only while a timer in the kernel runs, which ends before the lease does: a \
-         server whose agent is frozen stops answering by itself. Needs nf_tables and CAP_NET_ADMIN. automatic: where \
-         the machine permits it; required: the agent does not start without it.",
+        "Allow client traffic only while a kernel timer runs. The timer expires before the lease, so \
+         the server stops responding even if its agent is frozen. Requires nf_tables and \
+         CAP_NET_ADMIN. `automatic`: use it if the host supports it. `required`: the agent does not \
+         start without it.",
     ),
     (
         "fencing.watchdog",
         "off, automatic or required",
         "off",
-        "Whether the machine's watchdog is armed while this node holds the lease, so that the machine is reset if the agent \
-         stops. `automatic`: where the device is there and the terms of the lease leave room for its timeout. `required`: \
-         the agent does not start without the device, and the node is never promoted before it is armed.",
+        "Arm the watchdog while this node holds the lease, so that the host is reset if the agent \
+         hangs or dies. `automatic`: use it if the device exists and the lease timing allows its \
+         timeout. `required`: the agent does not start without the device, and the node is not \
+         promoted until the watchdog is armed.",
     ),
     (
         "fencing.watchdog_device",
         "an absolute path",
         "/dev/watchdog",
-        "The watchdog's device. Nothing else may use it: not systemd's RuntimeWatchdogSec, not watchdogd.",
+        "Watchdog device. The agent needs exclusive use of it, so disable watchdogd and systemd's \
+         RuntimeWatchdogSec.",
     ),
     (
         "fencing.watchdog_timeout_s",
-        "seconds, 1 to 60",
+        "a duration of 1 to 60 whole seconds (default unit: s)",
         "1",
-        "After how long without a sign of the agent the device resets the machine. `--check-config` prints whether the \
-         terms of the lease leave room for it.",
+        "Time without a keepalive after which the watchdog resets the host. `--check-config` reports \
+         whether the lease timing allows this timeout.",
     ),
     (
         "fencing.devices",
         "a list of { node, delay_s, and one of: agent with options, command, http }",
         "[]",
-        "How this node can turn other nodes' machines off (docs/operations.md, \"Fencing devices\"). Give the same list to \
-         every node: any of them may have to do it. The secrets in it stay in this file, so make it readable by the agent \
-         alone.",
+        "Fence devices that power off other nodes; see [Fencing](fencing.md). Use the same list on \
+         every node, because any node may have to fence another. Credentials stay in this file, so \
+         make it readable only by the agent.",
     ),
     (
         "archive.repositories",
         "a list of { name, one of path, s3, gcs and azure, compression, compression_level, at most one of key_file, key_variable, \
          key_command, and retention = { last, within, daily, weekly, monthly, yearly, grace, aside, evidence } }",
         "[]",
-        "Where WAL and base backups go (docs/backup.md): every file into each of them. Give the same list to every node. \
-         Without one, archiving is left to the operator. Takes effect with the next start of the server.",
+        "Repositories for archived WAL and base backups; see [Backups](backup.md). Every file is \
+         written to each repository. Use the same list on every node. If the list is empty, pgctl does \
+         not manage archiving. Takes effect at the next server start.",
     ),
     (
         "rollout.role",
-        "a role of the server's",
+        "a role name",
         "none: schema changes are refused",
-        "The role in whose name `pgctl ddl apply` changes schemas: the agent logs in as it over the Unix socket. Whoever reaches \
-         the agent's gRPC port can do with it what it may do, so give it no more than it needs (the owner of the \
-         application's tables, no superuser), and keep that port to yourself. The same on every node.",
+        "Role that `pgctl ddl apply` uses for schema changes, over the Unix-domain socket. Clients of \
+         the agent's gRPC port can act with this role's privileges, so restrict access to that port \
+         and use the owner of the application's tables, not a superuser. Use the same value on every \
+         node.",
     ),
     (
         "hooks.run",
         "a list of { on, command, timeout_s, tries, wait }",
         "[]",
-        "Programs that are told of what happens to this node's server: `before-promotion`, `promotion`, `before-demotion`, `demotion`, \
-         `before-restart`, `restart`. They run one after the other and get the event as JSON on standard input; `pgctl events` has what \
-         came of it. With `wait = true` what they are told of waits for them, a failover too.",
+        "Commands to run on this node's events: `before-promotion`, `promotion`, `before-demotion`, \
+         `demotion`, `before-restart` and `restart`. Hooks run sequentially and receive the event as \
+         JSON on standard input. `pgctl events` shows the results. With `wait = true`, the operation \
+         waits for the hook, even during a failover.",
     ),
     (
         "address.primary",
-        "a list of addresses with the lengths of their prefixes",
+        "a list of addresses in CIDR notation",
         "[]",
-        "Addresses that follow the primary: \"10.0.0.100/24\". The node that lets clients in has them, and tells the network. The same on every node with a server, and postgres.listen on all addresses (docs/operations.md).",
+        "Virtual IP (VIP) addresses, such as `10.0.0.100/24`. The primary adds and announces them \
+         while it accepts clients. Use the same list on every data node, and set `postgres.listen` to \
+         all addresses; see [Connecting clients](clients.md).",
     ),
     (
         "address.interface",
         "the name of an interface",
         "required with address.primary",
-        "Where this node has them.",
+        "Network interface for the virtual IP addresses.",
     ),
     (
         "poolers.pgbouncer",
         "a list of connection strings",
         "[]",
-        "Admin consoles of the PgBouncers before the cluster. A switchover or an upgrade's cutover pauses them first and lets them go \
-         on when the new primary serves: their clients wait, and see no error. If transactions do not end within 5 s the old primary stays. The same on every node.",
+        "PgBouncer admin consoles. A switchover or upgrade cutover pauses these poolers and resumes \
+         them when the new primary is ready, so that clients wait instead of failing. If transactions \
+         do not finish within 5 seconds, the primary does not change. Use the same list on every node.",
     ),
     (
         "log.level",
         "error, warn, info, debug, trace, or tracing directives",
         "info",
-        "How much the agent writes.",
+        "Log level of the agent.",
     ),
-    (
-        "log.format",
-        "text or json",
-        "text",
-        "The form of the log's lines.",
-    ),
+    ("log.format", "text or json", "text", "Log format of the agent."),
 ];
 
 /// Every key, in the order in which they are shown.

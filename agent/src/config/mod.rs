@@ -34,6 +34,7 @@ pub use neighbours::Hook;
 pub use problem::{ConfigError, Problem};
 pub use reference::reference;
 
+use agent_core::units::Span;
 use reader::Reader;
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -57,14 +58,13 @@ impl Loaded {
         dump::dump(&self.config, &self.origins)
     }
 
-    /// What `--check-config` prints of a valid configuration: the warnings, and the arithmetic of the timing.
+    /// What `--check-config` prints of a valid configuration: the warnings, and the timing.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut lines = vec![format!("the configuration of {} is valid", self.config.node.name)];
         lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
-        for check in self.config.bootstrap.timing.check() {
-            lines.push(format!("timing: {}: {}", check.rule, check.arithmetic));
-        }
+        let promise = Span(self.config.bootstrap.timing.promise());
+        lines.push(format!("timing: OK; with the [bootstrap] settings, failover starts about {promise} after the primary is lost"));
         if self.config.fencing.watchdog != FencePolicy::Off {
             let timeout = self.config.fencing.watchdog_timeout_s;
             for check in self.config.bootstrap.timing.watchdog_check(timeout) {
@@ -92,14 +92,15 @@ pub fn load(
     let mode = std::fs::metadata(path).map_or(0, |metadata| metadata.permissions().mode());
     if mode & 0o004 != 0 && !loaded.config.fencing.devices.is_empty() {
         loaded.warnings.push(format!(
-            "everybody on this host can read {file}, and it may hold the passwords of fence devices: chmod 600 it"
+            "file \"{file}\" is world-readable and may contain fence device passwords; restrict it \
+             with chmod 600"
         ));
     }
     let data_dir = loaded.config.postgres.as_ref().map(|postgres| &postgres.data_dir);
     if let Some(data_dir) = data_dir.filter(|path| is_mount_point(path)) {
         loaded.warnings.push(format!(
-            "{} is a mount point: a copy that has to be made anew takes the place of the old one by a rename, and that cannot be \
-             renamed. Move the data into a folder below it, and name that in postgres.data_dir",
+            "data directory \"{}\" is a mount point and cannot be renamed, which reinitialization \
+             requires; move the data to a subdirectory and update postgres.data_dir",
             data_dir.display()
         ));
     }

@@ -1,6 +1,6 @@
 //! `[[hooks.run]]` and `[poolers]`: programs around the server that are told of what happens to it.
 
-use super::fencing::{absolute, known, text};
+use super::fencing::{absolute, known, seconds, text};
 use super::nearest;
 use super::reader::{Reader, scalar};
 use crate::neighbours::{Addresses, IpNet, Moment};
@@ -42,7 +42,7 @@ pub(super) fn hooks(reader: &mut Reader) -> Vec<Hook> {
 fn hook(entry: &Value) -> Result<Hook, String> {
     let ValueKind::Table(fields) = &entry.kind else {
         return Err(
-            "it must be a table such as { on = [\"promotion\"], command = [\"/usr/local/sbin/tell\"] }"
+            "must be a table such as { on = [\"promotion\"], command = [\"/usr/local/sbin/notify\"] }"
                 .to_owned(),
         );
     };
@@ -63,7 +63,7 @@ fn hook(entry: &Value) -> Result<Hook, String> {
         found.ok_or_else(|| {
             let names = Moment::ALL.map(Moment::name);
             let near = nearest(name, names).map(|near| format!("; did you mean {near}?"));
-            format!("there is no event {name}{}", near.unwrap_or_default())
+            format!("unrecognized event \"{name}\"{}", near.unwrap_or_default())
         })
     };
     let mut command = words("command").unwrap_or_default().into_iter();
@@ -84,7 +84,7 @@ fn hook(entry: &Value) -> Result<Hook, String> {
         on: on.iter().map(moment).collect::<Result<_, _>>()?,
         program: absolute("command", &program)?,
         arguments: command.collect(),
-        timeout: Duration::from_secs(number("timeout_s", 30, 3_600)?.unsigned_abs()),
+        timeout: Duration::from_secs(seconds(&fields, "timeout_s", 1, 3_600)?.unwrap_or(30)),
         tries: u32::try_from(number("tries", 1, 100)?).unwrap_or(1),
         wait,
     })
@@ -99,7 +99,7 @@ pub(super) fn addresses(reader: &mut Reader) -> Option<Addresses> {
             Some(address) => all.push(address),
             None => reader.problem(
                 ADDRESSES,
-                format!("{value} is no address with the length of its prefix, such as \"10.0.0.100/24\""),
+                format!("invalid address \"{value}\"; use CIDR notation, such as \"10.0.0.100/24\""),
             ),
         }
     }
@@ -111,16 +111,13 @@ pub(super) fn addresses(reader: &mut Reader) -> Option<Addresses> {
     match interface {
         Some(interface) if fits(&interface) && !all.is_empty() => Some(Addresses { all, interface }),
         Some(interface) if !fits(&interface) => {
-            reader.problem(
-                INTERFACE,
-                format!("{interface:?} is no name of an interface, such as eth0"),
-            );
+            reader.problem(INTERFACE, format!("invalid network interface name {interface:?}"));
             None
         }
         None if !all.is_empty() => {
             reader.problem(
                 INTERFACE,
-                "it is missing: say where this node is to have the address, such as eth0",
+                "required key is missing; specify the interface for the virtual IP, such as eth0",
             );
             None
         }
@@ -144,7 +141,8 @@ pub(super) fn poolers(reader: &mut Reader) -> Vec<Config> {
             _ => reader.problem(
                 POOLERS,
                 format!(
-                    "entry {} is no connection string with a host: \"host=10.0.0.5 port=6432 user=pgctl\"",
+                    "entry {} must be a connection string with a host, such as \"host=10.0.0.5 \
+                     port=6432 user=pgctl\"",
                     index + 1
                 ),
             ),

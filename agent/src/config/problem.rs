@@ -27,13 +27,13 @@ impl fmt::Display for Problem {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("{file} cannot be read ({error}): give the configuration file's path with --config")]
+    #[error("could not read configuration file \"{file}\": {error}; specify its path with --config")]
     Unreadable { file: String, error: std::io::Error },
     /// It is no TOML.
     #[error("{file} is not valid TOML: {detail}")]
     Syntax { file: String, detail: String },
     /// Everything that is wrong.
-    #[error("{} wrong in the configuration:\n{}", counted(problems), listed(problems))]
+    #[error("{} in the configuration:\n{}", counted(problems), listed(problems))]
     Invalid { problems: Vec<Problem> },
 }
 
@@ -44,9 +44,9 @@ impl ConfigError {
 
 fn counted(problems: &[Problem]) -> String {
     if problems.len() == 1 {
-        "one thing is".to_owned()
+        "1 error".to_owned()
     } else {
-        format!("{} things are", problems.len())
+        format!("{} errors", problems.len())
     }
 }
 

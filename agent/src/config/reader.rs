@@ -69,7 +69,7 @@ impl Reader {
                 .find(|key| key.name.replace('.', "_") == rest.to_ascii_lowercase())
             {
                 let text = format!(
-                    "two underscores stand between levels: {}",
+                    "separate the section and key with two underscores: {}",
                     keys::variable(&key.name)
                 );
                 self.problems.push(Problem {
@@ -109,8 +109,8 @@ impl Reader {
 
     fn unknown(&mut self, key: &str, value: &Value) {
         let text = match nearest(key, self.known.iter().map(|known| known.name.as_str())) {
-            Some(near) => format!("there is no such key; did you mean {near}?"),
-            None => "there is no such key: docs/config.md lists them all".to_owned(),
+            Some(near) => format!("unrecognized key; did you mean {near}?"),
+            None => "unrecognized key; see docs/config.md for valid keys".to_owned(),
         };
         let origin = self.origin_of(key, value);
         self.problems.push(Problem {
@@ -159,7 +159,7 @@ impl Reader {
             .iter()
             .find(|known| known.name == key)
             .map(|known| known.allowed.clone());
-        self.problem(key, format!("it must be {}", allowed.unwrap_or_default()));
+        self.problem(key, format!("must be {}", allowed.unwrap_or_default()));
     }
 
     /// The text of `key`; numbers and truth values count as text only where they come from the environment.
@@ -183,7 +183,7 @@ impl Reader {
                 .map(|known| known.allowed.clone());
             self.problem(
                 key,
-                format!("it is missing: give {}", allowed.unwrap_or_default()),
+                format!("required key is missing; specify {}", allowed.unwrap_or_default()),
             );
             return None;
         }
@@ -242,7 +242,7 @@ impl Reader {
                 Some(text) => {
                     texts.insert(name, text);
                 }
-                None => self.problem(key, format!("{name} must be a text, a number or a truth value")),
+                None => self.problem(key, format!("{name} must be a string, number or Boolean")),
             }
         }
         texts

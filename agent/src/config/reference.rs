@@ -4,18 +4,19 @@ use std::fmt::Write;
 const HEAD: &str = "\
 # Configuration reference
 
-<!-- Generated from the agent's table of keys; a test compares the two. To renew it:
+<!-- Generated from the agent's table of keys; a test compares the two. To regenerate it:
      PGCTL_BLESS=1 cargo test -p agent config::tests::reference -->
 
-The agent reads one TOML file (`pgctl-agent --config node.toml`). Each key can be overridden by an environment variable:
-`PGCTL_`, then the key in capitals with two underscores for each dot. Lists and tables are written there as in the file:
-`PGCTL_POSTGRES__HBA='[\"host all all 10.0.0.0/8 scram-sha-256\"]'`.
+The agent reads one TOML file (`pgctl-agent --config node.toml`). To override a key, set an environment variable named
+`PGCTL_` plus the key in uppercase, with two underscores for each dot. Write lists and tables in TOML syntax:
+`PGCTL_POSTGRES__HBA='[\"host all all 10.0.0.0/8 scram-sha-256\"]'`. For durations, sizes and schedules, see
+[Value formats](values.md).
 
-`pgctl-agent --config node.toml --check-config` says what is wrong, all at once, and ends with exit code 64 if anything
-is. `--dump-config` prints every value that is in force and where it came from. Unknown keys are refused.
+`pgctl-agent --config node.toml --check-config` reports all errors, including unknown keys, and exits with code 64 if
+there are any. `--dump-config` prints each effective value and its source.
 
-A node's file says what is true of that node. What is true of the cluster (timing, synchronous mode, bounds) is kept by the
-cluster itself: `[bootstrap]` is read once, when the cluster is created; later, use `pgctl config`.
+The file configures one node. Cluster-wide settings, such as timing, replication mode and limits, are stored in the
+cluster. `[bootstrap]` supplies their initial values; after bootstrap, change them with `pgctl config`.
 
 ";
 
@@ -32,12 +33,25 @@ pub fn reference() -> String {
             let _ = writeln!(page, "## `[{section}]`\n");
         }
         let _ = writeln!(page, "### `{}`\n", key.name);
-        let _ = writeln!(page, "{}\n", key.doc);
-        let _ = writeln!(page, "- allowed: {}", key.allowed);
+        let _ = writeln!(page, "{}\n", wrap(&key.doc, ""));
+        let _ = writeln!(page, "{}", wrap(&format!("- allowed: {}", key.allowed), "  "));
         let _ = writeln!(page, "- default: {}", key.default);
         let _ = writeln!(page, "- variable: `{}`\n", keys::variable(&key.name));
     }
     page.truncate(page.trim_end().len());
     page.push('\n');
     page
+}
+
+/// Wraps `text` at 120 columns and indents the continuation lines.
+fn wrap(text: &str, indent: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < 120 => line.extend([" ", word]),
+            Some(_) => lines.push(format!("{indent}{word}")),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n")
 }

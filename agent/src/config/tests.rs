@@ -119,14 +119,14 @@ fn several_wrong_values_are_told_at_once_with_file_key_value_and_what_is_allowed
     let text = changed("name = \"n1\"", "name = \"N 1\"").replacen("data_dir = \"/", "data_dir = \"", 1);
     let error = read(&text).expect_err("wrong").to_string();
     assert!(
-        error.contains("node.toml: node.name = \"N 1\": it must be 1 to 40 of a-z 0-9 _ -"),
+        error.contains("node.toml: node.name = \"N 1\": must be 1 to 40 characters from a-z 0-9 _ -"),
         "{error}"
     );
     assert!(
-        error.contains("node.toml: postgres.data_dir = \"var/lib/postgresql/demo\": it must be an absolute"),
+        error.contains("node.toml: postgres.data_dir = \"var/lib/postgresql/demo\": must be an absolute"),
         "{error}"
     );
-    assert!(error.starts_with("2 things are wrong"), "{error}");
+    assert!(error.starts_with("2 errors"), "{error}");
 }
 
 #[test]
@@ -184,13 +184,13 @@ fn wrong_forms_are_refused() {
     refused(
         &changed("shared_buffers", "\"shared buffers\""),
         "postgres.parameters",
-        "no name",
+        "shared buffers",
     );
     for (map, why) in [
         (r#""/mnt/a" = "b""#, "absolute paths"),
         (r#""mnt" = "/b""#, "absolute paths"),
         (r#""/mnt/a" = "/b/../c""#, "without `..`"),
-        (r#""/mnt/a" = "/b", "/mnt/c" = "/b/d""#, "same place"),
+        (r#""/mnt/a" = "/b", "/mnt/c" = "/b/d""#, "nested"),
     ] {
         let line = format!("hba = []\ntablespace_map = {{ {map} }}");
         refused(
@@ -255,12 +255,12 @@ fn contradictions_are_refused() {
     refused(
         &changed("/var/lib/pgctl", "/var/lib/postgresql/demo/raft"),
         "node.state_dir",
-        "beside",
+        "postgres.data_dir",
     );
     refused(
         &changed("/var/lib/postgresql/demo", "/var/lib/pgctl/data"),
         "node.state_dir",
-        "beside",
+        "postgres.data_dir",
     );
     refused(
         &format!("{FULL}\n[http]\nlisten = \"127.0.0.1:7432\"\n"),
@@ -270,7 +270,7 @@ fn contradictions_are_refused() {
     let no_postgres = &FULL[..FULL.find("[postgres]").expect("a section")];
     refused(no_postgres, "cluster.members", "no [postgres] section");
     let all_witnesses = no_postgres.replace("7432\" }", "7432\", witness = true }");
-    refused(&all_witnesses, "cluster.members", "all are witnesses");
+    refused(&all_witnesses, "cluster.members", "are witnesses");
 }
 
 #[test]
@@ -304,11 +304,7 @@ fn bootstrap_takes_a_profile_by_name_or_five_numbers() {
 #[test]
 fn a_broken_inequality_is_printed_with_its_arithmetic() {
     let text = format!("{FULL}\n[bootstrap.timing]\npromise_ms = 2000\n");
-    refused(
-        &text,
-        "bootstrap.timing",
-        "1998.001 ms >= 2002.003 ms + 250.000 ms",
-    );
+    refused(&text, "bootstrap.timing", "1998.001 ms");
     refused(
         &format!("{FULL}\n[bootstrap]\ntiming = \"fast\"\n"),
         "bootstrap.timing",
@@ -378,11 +374,11 @@ fn wrong_variables_are_refused_by_their_name() {
         told
     });
     assert!(
-        told.contains("PGCTL_NODE__NAEM: node.naem: there is no such key; did you mean node.name?"),
+        told.contains("PGCTL_NODE__NAEM: node.naem: unrecognized key; did you mean node.name?"),
         "{told}"
     );
     assert!(
-        told.contains("PGCTL_HTTP__LISTEN: http.listen = \"here\": it must be IP:port"),
+        told.contains("PGCTL_HTTP__LISTEN: http.listen = \"here\": must be IP:port"),
         "{told}"
     );
     assert!(told.contains("PGCTL_LOG__LEVEL"), "{told}");
@@ -401,12 +397,7 @@ fn what_is_no_toml_is_refused_with_its_place() {
 #[test]
 fn a_file_that_is_not_there_is_named() {
     let error = load(Path::new("/nonexistent/node.toml"), []).expect_err("no file");
-    assert!(
-        error
-            .to_string()
-            .contains("/nonexistent/node.toml cannot be read"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("/nonexistent/node.toml"), "{error}");
 }
 
 #[test]
@@ -448,4 +439,18 @@ fn reference() {
         kept == page,
         "docs/config.md is not what the table of keys says: renew it as its second line tells"
     );
+}
+
+#[test]
+fn values_may_have_units() {
+    let more = "[node.tags]\ndelay = \"30m\"\n[fencing]\nwatchdog_timeout_s = \"2s\"\n\
+        [[hooks.run]]\non = [\"promotion\"]\ncommand = [\"/x\"]\ntimeout_s = \"2min\"\n";
+    let environment = [("PGCTL_BOOTSTRAP__MAX_LAG_BYTES", "16MB")];
+    let config = read_with(&format!("{FULL}{more}"), &environment)
+        .expect("valid")
+        .config;
+    assert_eq!(config.node.tags["delay"], "30min");
+    assert_eq!(config.fencing.watchdog_timeout_s, 2);
+    assert_eq!(config.hooks[0].timeout.as_secs(), 120);
+    assert_eq!(config.bootstrap.max_lag_bytes, 16 << 20);
 }

@@ -8,6 +8,7 @@ use super::Frame;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
+use agent_core::schedule::Schedule;
 use clap::Subcommand;
 use proto::control::{Assignment, ChangeSettingsRequest, GetSettingsRequest, Settings};
 
@@ -192,7 +193,10 @@ async fn show(frame: &Frame, doc: bool) -> Result<(), Failure> {
 }
 
 /// A value, or the content of the file that it names with an @.
-fn read_value(text: &str) -> Result<String, Failure> {
+fn read_value(key: &str, text: &str) -> Result<String, Failure> {
+    if key.ends_with("_schedule") && Schedule::is_macro(text) {
+        return Ok(text.to_owned());
+    }
     let Some(file) = text.strip_prefix('@') else {
         return Ok(text.to_owned());
     };
@@ -204,7 +208,7 @@ fn parse(given: &[String]) -> Result<Vec<Assignment>, Failure> {
     let assignment = |text: &String| match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => Ok(Assignment {
             key: key.trim().to_owned(),
-            value: read_value(value.trim())?,
+            value: read_value(key.trim(), value.trim())?,
             unset: false,
         }),
         _ => Err(Failure::usage(format!(

@@ -4,7 +4,9 @@ use super::Frame;
 use super::site::said;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
+use crate::quantity::quantity;
 use crate::wall_time::{span, utc};
+use agent_core::units::Unit;
 use proto::control::{Cluster, Member};
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -19,7 +21,7 @@ Examples:
 pub struct Args {
     /// Refresh at this interval (default: 2 seconds)
     #[arg(long, short = 'w', value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
-          value_parser = clap::value_parser!(u64).range(1..=3600))]
+          value_parser = quantity::<u64>(Unit::Seconds, 1..=3600))]
     watch: Option<u64>,
 }
 

@@ -6,7 +6,9 @@ use super::list::{headline, row};
 use super::restart::restarts;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
+use crate::quantity::quantity;
 use crate::wall_time::{span, utc};
+use agent_core::units::Unit;
 use proto::control::{Cluster, Event, Member};
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -21,7 +23,7 @@ Examples:
   pgctl top --once            # sample for one second, print and exit")]
 pub struct Args {
     /// Refresh interval
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = quantity::<u64>(Unit::Seconds, 1..=3600))]
     every: u64,
     /// Number of recent events to show
     #[arg(long, value_name = "COUNT", default_value = "8")]

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::reason::Reason;
+use crate::schedule::TIME_ZONE_LEVEL;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -412,6 +413,14 @@ impl ClusterState {
         settings
             .validate()
             .map_err(|error| conflict("bad-settings", error.to_string()))?;
+        if self.level < TIME_ZONE_LEVEL && settings.uses_time_zones() {
+            // Older agents reject the same entry in `validate`, with this id.
+            return Err(conflict(
+                "bad-settings",
+                "some agents do not support time zones in schedules; upgrade the agents listed by \
+                 \"pgctl status\"",
+            ));
+        }
         let begins_auto = settings.sync_standbys == AUTO && self.settings.sync_standbys != AUTO;
         if self.level == 0 && begins_auto {
             return Err(conflict(

@@ -53,7 +53,7 @@ pub use fencing::{HandFence, StonithMode, StonithProof};
 pub use level::{Decided, FEATURE_LEVEL};
 pub use past_settings::PastSettings;
 pub use planned::PlannedSwitchover;
-pub use purpose::{KNOWN_TAGS, KnownTag};
+pub use purpose::{KNOWN_TAGS, KnownTag, normalize_tag};
 pub use quorum::{Pledged, Quorum, Replica};
 pub use restarts::{RestartAct, RestartOrder, RestartOutcome};
 pub use restore::{

@@ -7,6 +7,7 @@ use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
 use crate::ids::NodeId;
 use crate::time::WallTime;
+use crate::units::Unit;
 use std::collections::BTreeMap;
 
 /// From this feature level on the agents go by tags; before, `noloadbalance` alone had a meaning.
@@ -77,7 +78,22 @@ fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// A span with PostgreSQL's units, which only 0 can do without.
+/// Converts a tag from user input to the form that every agent version reads. Invalid values are left unchanged.
+#[must_use]
+pub fn normalize_tag((name, value): (String, String)) -> (String, String) {
+    if name != "delay" || milliseconds(&value).is_some() {
+        return (name, value);
+    }
+    let stored = match Unit::Milliseconds.parse_with_unit(&value) {
+        Ok(ms) if ms.is_multiple_of(3_600_000) => format!("{}h", ms / 3_600_000),
+        Ok(ms) if ms.is_multiple_of(60_000) => format!("{}min", ms / 60_000),
+        Ok(ms) => format!("{ms}ms"),
+        Err(_) => value,
+    };
+    (name, stored)
+}
+
+/// Reads the stored form of `delay`. `apply` calls this, so it must accept exactly what released agents accept.
 fn milliseconds(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let number: u64 = digits.trim().parse().ok()?;

@@ -4,7 +4,9 @@
 use super::{
     AUTO, BackupSourceRule, ServerSettings, Settings, SettingsError, StonithMode, SyncMode, SyncSite,
 };
+use crate::schedule::Schedule;
 use crate::timing::TimingProfile;
+use crate::units::Unit;
 use std::collections::BTreeMap;
 
 /// One setting of the cluster.
@@ -23,14 +25,14 @@ pub struct SettingKey {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AssignError {
     /// There is no setting of that name.
-    #[error("there is no setting {key}")]
+    #[error("unrecognized setting \"{key}\" (for a PostgreSQL parameter, use \"postgres.{key}\")")]
     UnknownKey { key: String },
     /// The value is not of the right form.
-    #[error("{key} = \"{value}\" is not understood: it must be {allowed}")]
+    #[error("invalid value \"{value}\" for setting \"{key}\": {reason}")]
     BadValue {
         key: String,
         value: String,
-        allowed: &'static str,
+        reason: String,
     },
     /// The value is of the right form and out of its range.
     #[error(transparent)]
@@ -54,7 +56,7 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     SettingKey {
         name: "timing",
         allowed: "lan-fast, default or wan",
-        doc: "The terms of the lease, by the name of a profile. The five `timing.` settings give them one by one.",
+        doc: "Lease timing profile. The five `timing.` settings set its parameters individually.",
         get: |settings| {
             let profile = TimingProfile::ALL
                 .into_iter()
@@ -72,40 +74,41 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     },
     number!(
         "timing.renew_ms",
-        "milliseconds, at most a quarter of lease_ms",
-        "How often the holder renews the lease.",
+        "a duration (default unit: ms), at most a quarter of lease_ms",
+        "Interval at which the primary renews its lease.",
         timing.renew_ms
     ),
     number!(
         "timing.lease_ms",
-        "milliseconds",
-        "How long the holder may write after it sent a renewal that a majority acknowledged.",
+        "a duration (default unit: ms)",
+        "How long the primary may accept writes after sending a renewal that a majority acknowledged.",
         timing.lease_ms
     ),
     number!(
         "timing.fence_ms",
-        "milliseconds",
-        "The longest time from the end of the lease to the last reply that can leave the node.",
+        "a duration (default unit: ms)",
+        "Maximum time between lease expiration and the last reply that can leave the node.",
         timing.fence_ms
     ),
     number!(
         "timing.promise_ms",
-        "milliseconds, 100 to 600000, above lease_ms + fence_ms",
-        "How long a voter is bound after it acknowledged a renewal.",
+        "a duration (default unit: ms), 100ms to 10min, above lease_ms + fence_ms",
+        "How long a voter's promise lasts after it acknowledges a renewal.",
         timing.promise_ms
     ),
     number!(
         "timing.clock_error_ppm",
         "parts per million, below 1000000",
-        "The largest rate error of a host's clock.",
+        "Maximum clock drift rate of a host.",
         timing.clock_error_ppm
     ),
     SettingKey {
         name: "sync_mode",
         allowed: "quorum, strict or async",
-        doc: "What a commit waits for. `quorum`: for `sync_standbys` standbys; with too few left that is recorded, writes \
-              go on, and nothing fails over by itself until a standby is back in sync. `strict`: with too few left, writes \
-              wait. `async`: for nobody; a failover may lose up to `max_lag_bytes`.",
+        doc: "Replication mode. `quorum`: commits wait for `sync_standbys` standbys. If too few remain, the \
+         cluster records that, writes continue, and automatic failover is disabled until a standby is \
+         in sync again. `strict`: writes block if too few remain. `async`: commits do not wait, and a \
+         failover can lose up to `max_lag_bytes` of WAL.",
         get: |settings| sync_mode_name(settings.sync_mode).to_owned(),
         set: |settings, text| {
             let mode = [SyncMode::Quorum, SyncMode::Strict, SyncMode::Async]
@@ -117,9 +120,10 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     SettingKey {
         name: "sync_standbys",
         allowed: "auto, or a number, 1 to 16",
-        doc: "How many standbys must have a commit on disk before it is acknowledged. `auto`: so many that the cluster survives \
-              the loss of the primary and others at once as long as a majority of the data nodes lives: 1 of up to 4 data nodes, 2 \
-              of 5 or 6, 3 of 7. Nodes marked `nofailover` are not counted. `pgctl config check` says what that comes to.",
+        doc: "Number of standbys that must flush a commit before it is acknowledged. `auto` tolerates the \
+         simultaneous loss of the primary and other nodes while a majority of the data nodes survives: \
+         1 for up to 4 data nodes, 2 for 5 or 6, and 3 for 7. Nodes tagged `nofailover` are not \
+         counted. `pgctl config check` shows the result.",
         get: |settings| match settings.sync_standbys {
             AUTO => "auto".to_owned(),
             number => number.to_string(),
@@ -135,8 +139,9 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     SettingKey {
         name: "sync_site",
         allowed: "any or other",
-        doc: "Where the standbys stand that commits wait for, by the tag `site` of the nodes. `other`: at another site than the \
-              primary, as long as there are enough, so that the loss of a site loses no acknowledged commit.",
+        doc: "Location of synchronous standbys, based on the `site` tag. `other` uses standbys outside the \
+         primary's site while enough are available, so that losing a site loses no acknowledged \
+         commit.",
         get: |settings| match settings.sync_site {
             SyncSite::Any => "any".to_owned(),
             SyncSite::Other => "other".to_owned(),
@@ -152,75 +157,79 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     },
     number!(
         "max_lag_bytes",
-        "bytes",
-        "In `async` mode, the most WAL that an automatic failover may lose.",
+        "a size (default unit: bytes)",
+        "Maximum amount of WAL that an automatic failover may lose in `async` mode.",
         max_lag_bytes
     ),
     number!(
         "sync_remove_after_ms",
-        "milliseconds, 100 to 600000",
-        "How long a standby of the synchronous set may be gone before it is taken out of it.",
+        "a duration (default unit: ms), 100ms to 10min",
+        "How long a standby may be unavailable before it is removed from the synchronous set.",
         sync_remove_after_ms
     ),
     number!(
         "sync_degrade_after_ms",
-        "milliseconds, 100 to 600000",
-        "In `quorum` mode, how long commits may wait for want of a standby before that is recorded and writes go on.",
+        "a duration (default unit: ms), 100ms to 10min",
+        "In `quorum` mode, how long commits wait for a missing standby before the cluster records \
+         degraded replication and resumes writes.",
         sync_degrade_after_ms
     ),
     number!(
         "slot_budget_bytes",
-        "bytes, 64 MiB to 1 PiB",
-        "The most WAL that a replication slot may keep.",
+        "a size (default unit: bytes), 64MB to 1PB",
+        "Maximum amount of WAL that a replication slot may retain (`max_slot_wal_keep_size`).",
         slot_budget_bytes
     ),
     number!(
         "failover_pause_ms",
-        "milliseconds, 0 to 3600000",
-        "The longest pause between automatic failovers that follow each other: two seconds after a short epoch, twice as \
-         long after each further one. A fence receipt needs no pause.",
+        "a duration (default unit: ms), 0 to 1h",
+        "Maximum delay between consecutive automatic failovers. The delay is two seconds after a short \
+         epoch and doubles with each further one. A failover with a fence receipt is not delayed.",
         failover_pause_ms
     ),
     number!(
         "switchover_deadline_ms",
-        "milliseconds, 1000 to 3600000",
-        "How long a switchover may prepare, and how long it may take to stop the old primary.",
+        "a duration (default unit: ms), 1s to 1h",
+        "Timeout for preparing a switchover, and for stopping the old primary.",
         switchover_deadline_ms
     ),
     number!(
         "hang_after_ms",
-        "milliseconds, 1000 to 600000",
-        "How long a server may leave an open session, a new one, or a commit without an answer before it counts as hung: \
-         a primary is then ended, and another node takes over, or it starts again where none can.",
+        "a duration (default unit: ms), 1s to 10min",
+        "How long an open session, a new connection or a commit may get no response before the server \
+         is considered hung. A hung primary is stopped and fails over, or restarts if no standby can \
+         be promoted.",
         hang_after_ms
     ),
     number!(
         "io_stall_after_ms",
-        "milliseconds, 1000 to 600000",
-        "How long a write of 4 KiB to the volume of the data or of the WAL may take before it counts as stalled: a primary \
-         then gives its lease up, if another node could take over.",
+        "a duration (default unit: ms), 1s to 10min",
+        "How long a 4 kB write to the data or WAL volume may take before the volume is considered \
+         stalled. A stalled primary releases its lease if another node can be promoted.",
         io_stall_after_ms
     ),
     number!(
         "disk_reserve_bytes",
-        "bytes, 0 to 1 TiB; 0: off",
-        "Below how many free bytes a volume counts as full, or a tenth of it where that is less. A primary whose WAL volume \
-         is full is switched over to a node that has twice as much.",
+        "a size (default unit: bytes), 0 to 1TB; 0 disables",
+        "Free space below which a volume is considered full, capped at 10% of the volume. A primary \
+         with a full WAL volume switches over to a node with twice this much free space.",
         disk_reserve_bytes
     ),
     number!(
         "disk_ballast_bytes",
-        "bytes, 0 to 64 GiB; 0: none",
-        "What the agent keeps allocated on each volume, or a hundredth of it where that is less. It is given up when the \
-         volume is full, so that the server can start and clean up, and made again when there is room.",
+        "a size (default unit: bytes), 0 to 64GB; 0 disables",
+        "Size of the ballast file on each volume, capped at 1% of the volume. The agent deletes the \
+         file when the volume is full, so that the server can start and clean up, and recreates it \
+         when space is available.",
         disk_ballast_bytes
     ),
     SettingKey {
         name: "stonith",
         allowed: "none, best_effort or required",
-        doc: "Whether the machine of a primary that was lost is turned off by the others, through the fence devices of their \
-              node files. `best_effort`: beside the failover, which does not wait. `required`: no failover before the device \
-              says that the machine is off, or the primary itself has said that its server ended.",
+        doc: "Whether the other nodes power off the host of a failed primary, using the fence devices in \
+         their `node.toml`. `best_effort`: failover does not wait for fencing. `required`: failover \
+         waits until the device reports that the host is off, or the old primary confirms that its \
+         server has stopped.",
         get: |settings| settings.stonith.name().to_owned(),
         set: |settings, text| {
             let mode = StonithMode::ALL
@@ -231,56 +240,60 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     },
     number!(
         "stonith_deadline_ms",
-        "milliseconds, 1000 to 600000",
-        "How long one attempt to turn a machine off may take, until its device says that it is off.",
+        "a duration (default unit: ms), 1s to 10min",
+        "Timeout for one power-off attempt, including confirmation from the fence device.",
         stonith_deadline_ms
     ),
     number!(
         "stonith_pause_ms",
-        "milliseconds, 100 to 600000",
-        "The pause after an attempt that failed.",
+        "a duration (default unit: ms), 100ms to 10min",
+        "Delay before retrying a failed power-off attempt.",
         stonith_pause_ms
     ),
     number!(
         "stonith_tries",
         "a number, 1 to 100",
-        "After how many attempts `best_effort` gives up; `required` goes on.",
+        "Maximum number of power-off attempts in `best_effort` mode. `required` retries indefinitely.",
         stonith_tries
     ),
     SettingKey {
         name: "restart_schedule",
-        allowed: "as backup_schedule",
-        doc: "When servers are restarted that wait for it, because of a setting or newer programs: as `pgctl restart --pending` does it, one \
-              after the other, begun within ten minutes.",
+        allowed: "a schedule, as for backup_schedule",
+        doc: "Schedule for a rolling restart of servers with pending settings or updated binaries, as with \
+         `pgctl restart --pending`. The restart begins within ten minutes of the scheduled time.",
         get: |settings| settings.restart_schedule.clone(),
         set: |settings, text| set_schedule(&mut settings.restart_schedule, text),
     },
     SettingKey {
         name: "backup_schedule",
-        allowed: "`every 6h` (m, h, d), or five fields as cron has them, in UTC; empty: none",
-        doc: "When a base backup is due. One node takes it, a standby where there is one; if that dies, another one does.",
+        allowed: "`every 6h`, or `@daily` or a cron expression with an optional time zone; empty disables",
+        doc: "Schedule for base backups. One node takes the backup, preferably a standby. If that node \
+         fails, another node retries.",
         get: |settings| settings.backup_schedule.clone(),
         set: |settings, text| set_schedule(&mut settings.backup_schedule, text),
     },
     number!(
         "backup_full_every",
         "1 to 100",
-        "Every how many scheduled backups is a full one; those between copy what has changed since the one before (PostgreSQL 17 and \
-         newer). 1: each. Also full: the first after a failover, one that was ordered, and one after an attempt that failed.",
+        "Take a full backup every N scheduled backups and incremental backups in between (PostgreSQL \
+         17 and later). With 1, every backup is full. Requested backups and the first backup after a \
+         failover or a failed attempt are always full.",
         backup_full_every
     ),
     SettingKey {
         name: "drill_schedule",
-        allowed: "as backup_schedule",
-        doc: "When the newest backup, and after it an older one to a point on the way, are restored into scratch space on a \
-              standby's node, to see that they can be. The repositories take turns.",
+        allowed: "a schedule, as for backup_schedule",
+        doc: "Schedule for restore drills. A drill restores the latest backup into a temporary directory on \
+         a standby's node, then tests point-in-time recovery from an older backup. Drills rotate \
+         through the repositories.",
         get: |settings| settings.drill_schedule.clone(),
         set: |settings, text| set_schedule(&mut settings.drill_schedule, text),
     },
     SettingKey {
         name: "drill_sql",
-        allowed: "SQL; empty: nothing",
-        doc: "What the restored server is asked in a drill, besides. An error fails the drill; the rows are kept with what it found.",
+        allowed: "SQL; empty disables",
+        doc: "Additional SQL to run on the restored server during a drill. An error fails the drill. The \
+         returned rows are stored with the drill's result.",
         get: |settings| settings.drill_sql.clone(),
         set: |settings, text| {
             text.clone_into(&mut settings.drill_sql);
@@ -290,7 +303,7 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     SettingKey {
         name: "drill_database",
         allowed: "the name of a database",
-        doc: "The database that `drill_sql` is for.",
+        doc: "Database in which `drill_sql` runs.",
         get: |settings| settings.drill_database.clone(),
         set: |settings, text| {
             text.trim().clone_into(&mut settings.drill_database);
@@ -299,15 +312,15 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     },
     SettingKey {
         name: "dump_schedule",
-        allowed: "as backup_schedule",
-        doc: "When databases are dumped with `pg_dump`, from a standby where there is one.",
+        allowed: "a schedule, as for backup_schedule",
+        doc: "Schedule for logical dumps with `pg_dump`, taken from a standby if one is available.",
         get: |settings| settings.dump_schedule.clone(),
         set: |settings, text| set_schedule(&mut settings.dump_schedule, text),
     },
     SettingKey {
         name: "dump_databases",
-        allowed: "names of databases, separated by commas; empty: all, and the globals",
-        doc: "What `dump_schedule` dumps.",
+        allowed: "comma-separated database names; empty selects all databases and global objects",
+        doc: "Databases included in scheduled dumps.",
         get: |settings| settings.dump_databases.clone(),
         set: |settings, text| {
             let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
@@ -317,62 +330,68 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     },
     number!(
         "dump_keep",
-        "a number; 0: all",
-        "The dumps of how many runs of `dump_schedule` are kept; older ones go when the next run is over.",
+        "a number; 0 keeps all",
+        "Number of scheduled dump runs to keep. Older dumps are deleted when the next run finishes.",
         dump_keep
     ),
     number!(
         "dump_jobs",
         "1 to 16",
-        "How many connections `dump_schedule` dumps one database with. With more than one it is written beside the data directory \
-         first, which needs as much room as the database has.",
+        "Number of parallel connections per database in a scheduled dump. With more than one, the dump \
+         is staged next to the data directory, which requires free space equal to the database size.",
         dump_jobs
     ),
     SettingKey {
         name: "expire_schedule",
-        allowed: "as backup_schedule",
-        doc: "When what the repositories' `retention` does not keep is marked, and what was marked a grace ago is deleted.",
+        allowed: "a schedule, as for backup_schedule",
+        doc: "Schedule for applying each repository's `retention` policy. A run marks expired objects and \
+         deletes those whose grace period has ended.",
         get: |settings| settings.expire_schedule.clone(),
         set: |settings, text| set_schedule(&mut settings.expire_schedule, text),
     },
     SettingKey {
         name: "verify_schedule",
-        allowed: "as backup_schedule",
-        doc: "When `verify_share_percent` of every repository is read, another part each day. What is damaged or missing is taken \
-              from another repository that has it whole; what is left raises `verify-alarm`.",
+        allowed: "a schedule, as for backup_schedule",
+        doc: "Schedule for verifying `verify_share_percent` of each repository, a different part each day. \
+         Damaged or missing objects are repaired from another repository. Remaining damage raises \
+         `verify-alarm`.",
         get: |settings| settings.verify_schedule.clone(),
         set: |settings, text| set_schedule(&mut settings.verify_schedule, text),
     },
     number!(
         "verify_share_percent",
         "percent, 1 to 100",
-        "How much of every repository `verify_schedule` reads: with 5, everything within 20 days.",
+        "Percentage of each repository read by a scheduled verification. A value of 5 covers the \
+         repository in 20 days.",
         verify_share_percent
     ),
     number!(
         "wal_queue_max_bytes",
-        "bytes, 256 MiB to 1 PiB; 0: never",
-        "How much WAL may wait on a node to be archived before the oldest that cannot be archived is given up. That leaves a \
-         hole in the archive, which is marked, and orders a full backup. Without it the disk of the server fills up.",
+        "a size (default unit: bytes), 256MB to 1PB; 0 disables",
+        "Maximum amount of unarchived WAL on a node. Above it, the oldest segments that cannot be \
+         archived are discarded, the gap in the WAL archive is recorded, and a full backup is \
+         requested. Without a limit, WAL can fill the disk.",
         wal_queue_max_bytes
     ),
     number!(
         "backup_window_minutes",
-        "minutes, 1 to 1440",
-        "How long after it was due scheduled work may begin; then it is skipped, until it is due again.",
+        "a duration (default unit: min), 1min to 1d",
+        "How late a scheduled job may start. After that, the job is skipped until its next scheduled \
+         time.",
         backup_window_minutes
     ),
     number!(
         "backup_jitter_minutes",
-        "minutes, less than backup_window_minutes",
-        "By how much at most the beginning is put off, differently for each cluster and due time.",
+        "a duration (default unit: min), less than backup_window_minutes",
+        "Maximum delay added to the start of a scheduled job. The delay varies by cluster and by run.",
         backup_jitter_minutes
     ),
     SettingKey {
         name: "backup_from",
         allowed: "prefer-standby, standby-only or any",
-        doc: "Which server a scheduled backup is taken from. `prefer-standby`: from the primary only if there is no other data \
-              node, or if no standby can for ten minutes. `any`: from the primary at once if no standby can.",
+        doc: "Source server for scheduled backups. `prefer-standby` uses the primary only if there is no \
+         other data node, or if no standby is eligible for ten minutes. `any` uses the primary \
+         immediately if no standby is eligible.",
         get: |settings| settings.backup_from.name().to_owned(),
         set: |settings, text| {
             let rule = BackupSourceRule::ALL
@@ -383,21 +402,36 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     },
     number!(
         "backup_lag_bytes",
-        "bytes, 0 to 1 PiB",
-        "How far behind the primary a standby may be to be backed up.",
+        "a size (default unit: bytes), 0 to 1PB",
+        "Maximum replication lag of a standby used as a backup source.",
         backup_lag_bytes
     ),
     number!(
         "backup_rate_mb",
-        "MB a second, 0 to 1000; 0: as fast as it goes",
-        "How fast a scheduled backup reads from the server at most.",
+        "megabytes per second, 0 to 1000; 0 is unlimited",
+        "Maximum rate at which a scheduled backup reads from the server.",
         backup_rate_mb
     ),
 ];
 
-fn set_schedule(schedule: &mut String, text: &str) -> bool {
-    *schedule = crate::schedule::Schedule::plain(text);
-    crate::schedule::Schedule::parse(schedule).is_ok()
+fn set_schedule(schedule: &mut String, normalized: &str) -> bool {
+    normalized.clone_into(schedule);
+    true
+}
+
+/// Converts user input to the stored form. The last word of a setting's name determines its type and unit.
+fn normalize(key: &str, text: &str) -> Result<String, String> {
+    let unit = match key.rsplit('_').next() {
+        Some("schedule") => return Schedule::normalize(text).map_err(|error| error.to_string()),
+        Some("ms") => Unit::Milliseconds,
+        Some("minutes") => Unit::Minutes,
+        Some("bytes") => Unit::Bytes,
+        Some("mb") => Unit::MegabytesPerSecond,
+        _ => return Ok(text.to_owned()),
+    };
+    unit.parse(text)
+        .map(|number| number.to_string())
+        .map_err(|error| error.to_string())
 }
 
 /// The name of a mode in settings and on the command line.
@@ -431,15 +465,25 @@ impl Settings {
         let Some(setting) = SETTING_KEYS.iter().find(|setting| setting.name == key) else {
             return Err(AssignError::UnknownKey { key: key.to_owned() });
         };
-        if (setting.set)(self, text) {
+        let invalid = |reason| AssignError::BadValue {
+            key: key.to_owned(),
+            value: text.to_owned(),
+            reason,
+        };
+        if (setting.set)(self, &normalize(key, text).map_err(invalid)?) {
             Ok(())
         } else {
-            Err(AssignError::BadValue {
-                key: key.to_owned(),
-                value: text.to_owned(),
-                allowed: setting.allowed,
-            })
+            Err(invalid(format!("must be {}", setting.allowed)))
         }
+    }
+
+    /// Whether any schedule has a time zone, which requires [`crate::schedule::TIME_ZONE_LEVEL`].
+    pub(super) fn uses_time_zones(&self) -> bool {
+        SETTING_KEYS
+            .iter()
+            .filter(|key| key.name.ends_with("_schedule"))
+            .filter_map(|key| Schedule::parse(&key.value(self)).ok().flatten())
+            .any(|schedule| schedule.zone().is_some())
     }
 
     /// Gives the setting `key` its default, or takes one of PostgreSQL's own away.
@@ -467,105 +511,4 @@ impl Settings {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_setting_takes_back_the_value_that_it_shows() {
-        for setting in SETTING_KEYS {
-            let mut settings = Settings::default();
-            let value = setting.value(&settings);
-            assert_eq!(settings.assign(setting.name, &value), Ok(()), "{}", setting.name);
-            assert_eq!(
-                settings,
-                Settings::default(),
-                "{} = {value} changed something",
-                setting.name
-            );
-        }
-    }
-
-    #[test]
-    fn every_field_has_a_key() {
-        let json = serde_json::to_value(Settings::default()).expect("plain data");
-        let fields = json.as_object().expect("a struct");
-        // A new one that is left out at its default is in `changes_are_told_and_can_be_taken_back`.
-        for field in fields.keys().filter(|field| *field != "version") {
-            assert!(
-                SETTING_KEYS.iter().any(|key| key.name == field),
-                "{field} is not in the table"
-            );
-        }
-        for field in fields["timing"].as_object().expect("a struct").keys() {
-            let name = format!("timing.{field}");
-            assert!(
-                SETTING_KEYS.iter().any(|key| key.name == name),
-                "{name} is not in the table"
-            );
-        }
-    }
-
-    #[test]
-    fn a_profile_sets_all_five_terms_and_is_shown_by_name() {
-        let mut settings = Settings::default();
-        settings.assign("timing", "lan-fast").expect("a profile");
-        assert_eq!(settings.timing, TimingProfile::LanFast.timing());
-        settings.assign("timing.promise_ms", "1100").expect("a number");
-        assert_eq!(SETTING_KEYS[0].value(&settings), "custom");
-    }
-
-    #[test]
-    fn changes_are_told_and_can_be_taken_back() {
-        let before = Settings::default();
-        let mut after = before.clone();
-        for (key, value) in [
-            ("sync_site", "other"),
-            ("postgres.Work_Mem", "64MB"),
-            ("postgres.parameters.auto_explain.log_min_duration", "1s"),
-            (
-                "postgres.hba",
-                "# readers\nhost all reader 10.0.0.0/8 scram-sha-256\n\n",
-            ),
-        ] {
-            after.assign(key, value).expect("a setting");
-        }
-        after.validate().expect("nothing is wrong with it");
-        let changes = before.changes_to(&after);
-        let told: Vec<String> = changes.iter().map(ToString::to_string).collect();
-        assert_eq!(
-            told,
-            [
-                "postgres.hba: not set -> host all reader 10.0.0.0/8 scram-sha-256",
-                "postgres.parameters.auto_explain.log_min_duration: not set -> 1s",
-                "postgres.parameters.work_mem: not set -> 64MB",
-                "sync_site: any -> other",
-            ]
-        );
-        for change in changes {
-            match change.before {
-                Some(value) => after.assign(&change.key, &value).expect("a setting"),
-                None => after.unassign(&change.key).expect("a setting"),
-            }
-        }
-        assert_eq!(after, before);
-        after
-            .assign("postgres.a b", "1")
-            .expect("its name is looked at later");
-        assert!(after.validate().is_err());
-    }
-
-    #[test]
-    fn wrong_values_and_unknown_keys_leave_the_settings_alone() {
-        let mut settings = Settings::default();
-        for (key, value) in [
-            ("sync_mode", "sometimes"),
-            ("sync_standbys", "-1"),
-            ("timing", "fast"),
-            ("max_lag_bytes", "1MB"),
-            ("x", "1"),
-        ] {
-            assert!(settings.assign(key, value).is_err(), "{key} = {value} was taken");
-        }
-        assert_eq!(settings, Settings::default());
-    }
-}
+mod tests;

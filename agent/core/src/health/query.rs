@@ -1,3 +1,4 @@
+use crate::units::Unit;
 use std::collections::BTreeMap;
 
 /// The parameters of a request, understood.
@@ -45,10 +46,11 @@ impl Query {
             };
             match name.as_str() {
                 "lag" => {
-                    query.lag_bytes =
-                        Some(bytes(&value).ok_or_else(|| {
-                            bad("expected a size in bytes, kB, MB, GB or TB, such as 16MB")
-                        })?);
+                    query.lag_bytes = Some(
+                        Unit::Bytes
+                            .parse(&value)
+                            .map_err(|_| bad("expected a size in bytes, kB, MB, GB or TB, such as 16MB"))?,
+                    );
                 }
                 "replication_state" => match value.as_str() {
                     "streaming" => query.streaming = true,
@@ -77,21 +79,6 @@ impl Query {
         }
         Ok(query)
     }
-}
-
-/// `16MB` and the like in bytes, 1 kB being 1024. `None` for anything else, and for what 64 bits do not hold.
-fn bytes(text: &str) -> Option<u64> {
-    let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(split);
-    let shift = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "kb" => 10,
-        "mb" => 20,
-        "gb" => 30,
-        "tb" => 40,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
 /// Undoes `%41` and `+`. What is no valid escape stands for itself; bytes that are not UTF-8 become U+FFFD.
@@ -148,7 +135,7 @@ mod tests {
             "",
             "MB",
             "-1",
-            "1.5MB",
+            "1.5",
             "16XB",
             "99999999999999999999",
             "99999999999TB",

@@ -235,3 +235,21 @@ fn a_switchover_to_a_node_that_no_commit_waits_for_is_refused_at_once() {
     let unfit = fit_for_switchover(&state, &heard, |_| Some(Duration::ZERO), N3);
     assert_eq!(unfit.map(|_| ()).unwrap_err().id, "not-in-the-synchronous-set");
 }
+
+#[test]
+fn a_time_zone_in_a_schedule_requires_level_3() {
+    for (level, accepted) in [(2, false), (3, true)] {
+        let mut state = serving(SyncMode::Quorum);
+        state.level = level;
+        let mut settings = Box::new(state.settings.clone());
+        // No host has this zone: `apply` must not look it up.
+        settings.backup_schedule = "0 2 * * * Mars/Olympus".to_owned();
+        let command = Command::ChangeSettings {
+            request: request("zone"),
+            settings,
+            at: WallTime(0),
+            by: String::new(),
+        };
+        assert_eq!(state.apply(&command).is_ok(), accepted, "level {level}");
+    }
+}

@@ -1,6 +1,6 @@
 //! The day, week, month and year of a moment, in UTC, as numbers that tell one from the next.
 
-use crate::timestamp::civil;
+use agent_core::units::utc;
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -17,7 +17,8 @@ impl Stretch {
     /// Which one `ms` lies in: larger is later, and two moments have the same number if they are in the same one.
     pub(super) fn of(self, ms: i64) -> i64 {
         let day = ms.div_euclid(DAY_MS);
-        let (year, month, _) = civil(day);
+        let date = utc(ms.div_euclid(1_000));
+        let (year, month) = (i64::from(date.year()), i64::from(date.month()));
         match self {
             Stretch::Day => day,
             // 1970-01-01 was a Thursday; ISO weeks begin on Monday.

@@ -1,5 +1,6 @@
 //! What the operator wants kept.
 
+use agent_core::units::Unit;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -14,6 +15,7 @@ pub struct Age {
     pub ms: i64,
 }
 
+/// The units of the serialized form, which released versions must be able to read.
 const UNITS: [(&str, i64); 5] = [
     ("w", 7 * DAY),
     ("d", DAY),
@@ -26,17 +28,14 @@ impl FromStr for Age {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Age, String> {
-        let wrong = || format!("{text:?} is no length of time: write it as 24h, 14d or 8w");
-        let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let (number, unit) = text.split_at(digits);
-        let number: i64 = number.parse().map_err(|_| wrong())?;
-        let unit = UNITS.iter().find(|(name, _)| *name == unit.trim());
-        let (_, ms) = unit.ok_or_else(wrong)?;
-        number
-            .checked_mul(*ms)
+        let seconds = Unit::Seconds
+            .parse_with_unit(text)
+            .map_err(|error| format!("invalid duration {text:?}: {error}"))?;
+        i64::try_from(seconds.saturating_mul(1_000))
+            .ok()
             .filter(|ms| *ms <= 36_525 * DAY)
             .map(|ms| Age { ms })
-            .ok_or_else(|| format!("{text:?} is more than a hundred years"))
+            .ok_or_else(|| format!("duration {text:?} exceeds the maximum of 100 years"))
     }
 }
 
@@ -135,7 +134,8 @@ impl Policy {
         let calendar = [self.daily, self.weekly, self.monthly, self.yearly];
         if self.last.is_none() && self.within.is_none() && calendar.iter().all(|count| *count == 0) {
             return Err(
-                "retention keeps nothing: give at least one of last, within, daily, weekly, monthly, yearly"
+                "retention keeps nothing: specify at least one of last, within, daily, weekly, monthly \
+                 or yearly"
                     .to_owned(),
             );
         }
@@ -159,12 +159,15 @@ mod tests {
             ("25h", 90_000_000),
             ("14d", 14 * DAY),
             ("2w", 14 * DAY),
+            ("14 days", 14 * DAY),
+            ("90m", 5_400_000),
+            ("1y", 365 * DAY),
         ] {
             let age: Age = text.parse().expect(text);
             assert_eq!(age.ms, ms, "{text}");
             assert_eq!(age.to_string().parse(), Ok(age), "{text} is written as {age}");
         }
-        for text in ["", "14", "d", "-1d", "1.5d", "14 days", "99999999999w", "1é"] {
+        for text in ["", "14", "d", "-1d", "1.5s", "6M", "99999999999w", "1é"] {
             assert!(text.parse::<Age>().is_err(), "{text}");
         }
     }

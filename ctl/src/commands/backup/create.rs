@@ -4,7 +4,9 @@ use crate::cli::Globals;
 use crate::commands::through::Through;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
+use crate::quantity::quantity;
 use crate::wall_time::span;
+use agent_core::units::Unit;
 use proto::archive::{BackupOutcome, BackupProgress, CreateBackupRequest};
 use serde::Serialize;
 use std::io::IsTerminal;
@@ -14,7 +16,7 @@ pub struct Args {
     #[command(flatten)]
     through: Through,
     /// Maximum transfer rate from the server, in MB per second
-    #[arg(long, value_name = "MB", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "MB", value_parser = quantity::<u32>(Unit::MegabytesPerSecond, 1..=1000))]
     max_rate_mb: Option<u32>,
     /// Copy only changes since the newest backup (PostgreSQL 17 or later). Falls back to a full backup on older servers
     /// and after a timeline change

@@ -6,7 +6,9 @@ use super::rollout;
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm, plain};
+use crate::quantity::quantity;
 use crate::session::{Intent, Session};
+use agent_core::units::Unit;
 use ddl::plan::Step;
 use proto::rollout::{Limits, Plan, StartRequest, Status};
 use std::time::{Duration, Instant};
@@ -38,23 +40,23 @@ pub struct Args {
 #[derive(Debug, clap::Args)]
 pub struct Manner {
     /// Maximum time that a step may spend acquiring its locks, in seconds
-    #[arg(long, value_name = "SECONDS", default_value = "1800", value_parser = clap::value_parser!(u64).range(1..=604_800))]
+    #[arg(long, value_name = "SECONDS", default_value = "1800", value_parser = quantity::<u64>(Unit::Seconds, 1..=604_800))]
     lock_budget: u64,
     /// Cancel sessions whose transaction has held a blocking lock for this many seconds, except superusers, replication
     /// and backups
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=604_800))]
+    #[arg(long, value_name = "SECONDS", value_parser = quantity::<u64>(Unit::Seconds, 1..=604_800))]
     cancel_blockers_older_than: Option<u64>,
     /// Cancel only sessions that logged in as one of these roles, or have one of these application names
     #[arg(long, value_name = "role=NAME,app=NAME", value_delimiter = ',', value_parser = cancelled, requires = "cancel_blockers_older_than")]
     cancel_only: Vec<Cancelled>,
     /// Pause a backfill while a standby's replay lag exceeds this many megabytes
-    #[arg(long, value_name = "MB", default_value = "64", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    #[arg(long, value_name = "MB", default_value = "64", value_parser = quantity::<u64>(Unit::Megabytes, 1..=1_000_000))]
     max_lag_mb: u64,
     /// Pause a backfill while replay lag or a batch's commit time exceeds this many milliseconds
-    #[arg(long, value_name = "MS", default_value = "1500", value_parser = clap::value_parser!(u64).range(10..=3_600_000))]
+    #[arg(long, value_name = "MS", default_value = "1500", value_parser = quantity::<u64>(Unit::Milliseconds, 10..=3_600_000))]
     max_lag_ms: u64,
     /// Target duration of each backfill batch, in milliseconds
-    #[arg(long, value_name = "MS", default_value = "500", value_parser = clap::value_parser!(u64).range(5..=60_000))]
+    #[arg(long, value_name = "MS", default_value = "500", value_parser = quantity::<u64>(Unit::Milliseconds, 5..=60_000))]
     batch_ms: u64,
     /// Return without waiting for the rollout to finish
     #[arg(long)]

@@ -4,6 +4,8 @@ use super::apply::{self, Manner};
 use super::{agents, expand, versions};
 use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::quantity::quantity;
+use agent_core::units::Unit;
 use ddl::expand::{Contraction, Keep, contract};
 
 /// Make a schema version from `pgctl ddl expand` permanent, or discard it with --back
@@ -33,7 +35,7 @@ pub struct Args {
     #[arg(long, conflicts_with = "back")]
     drop_views: bool,
     /// Time for which the version to be removed must be unused, in seconds
-    #[arg(long, value_name = "SECONDS", default_value = "600", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long, value_name = "SECONDS", default_value = "600", value_parser = quantity::<u64>(Unit::Seconds, 1..=86_400))]
     unused_for: u64,
     /// Do not check whether the version to be removed is in use
     #[arg(long, requires = "reason")]

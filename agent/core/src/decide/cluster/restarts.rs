@@ -33,6 +33,10 @@ fn by_schedule(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
         return None;
     }
     let schedule = Schedule::parse(&state.settings.restart_schedule).ok()??;
+    if schedule.zone_is_missing() {
+        // Falling back to UTC would restart servers outside the maintenance window.
+        return None;
+    }
     let WallTime(now) = view.wall;
     let due = schedule.last_due(now, now.saturating_sub(LATEST_MS))?;
     let request = RequestId(format!("restart-schedule-{due}"));

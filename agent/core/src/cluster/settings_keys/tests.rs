@@ -1,0 +1,128 @@
+use super::*;
+
+#[test]
+fn every_setting_takes_back_the_value_that_it_shows() {
+    for setting in SETTING_KEYS {
+        let mut settings = Settings::default();
+        let value = setting.value(&settings);
+        assert_eq!(settings.assign(setting.name, &value), Ok(()), "{}", setting.name);
+        assert_eq!(
+            settings,
+            Settings::default(),
+            "{} = {value} changed something",
+            setting.name
+        );
+    }
+}
+
+#[test]
+fn every_field_has_a_key() {
+    let json = serde_json::to_value(Settings::default()).expect("plain data");
+    let fields = json.as_object().expect("a struct");
+    // A new one that is left out at its default is in `changes_are_told_and_can_be_taken_back`.
+    for field in fields.keys().filter(|field| *field != "version") {
+        assert!(
+            SETTING_KEYS.iter().any(|key| key.name == field),
+            "{field} is not in the table"
+        );
+    }
+    for field in fields["timing"].as_object().expect("a struct").keys() {
+        let name = format!("timing.{field}");
+        assert!(
+            SETTING_KEYS.iter().any(|key| key.name == name),
+            "{name} is not in the table"
+        );
+    }
+}
+
+#[test]
+fn a_profile_sets_all_five_terms_and_is_shown_by_name() {
+    let mut settings = Settings::default();
+    settings.assign("timing", "lan-fast").expect("a profile");
+    assert_eq!(settings.timing, TimingProfile::LanFast.timing());
+    settings.assign("timing.promise_ms", "1100").expect("a number");
+    assert_eq!(SETTING_KEYS[0].value(&settings), "custom");
+}
+
+#[test]
+fn changes_are_told_and_can_be_taken_back() {
+    let before = Settings::default();
+    let mut after = before.clone();
+    for (key, value) in [
+        ("sync_site", "other"),
+        ("postgres.Work_Mem", "64MB"),
+        ("postgres.parameters.auto_explain.log_min_duration", "1s"),
+        (
+            "postgres.hba",
+            "# readers\nhost all reader 10.0.0.0/8 scram-sha-256\n\n",
+        ),
+    ] {
+        after.assign(key, value).expect("a setting");
+    }
+    after.validate().expect("nothing is wrong with it");
+    let changes = before.changes_to(&after);
+    let told: Vec<String> = changes.iter().map(ToString::to_string).collect();
+    assert_eq!(
+        told,
+        [
+            "postgres.hba: not set -> host all reader 10.0.0.0/8 scram-sha-256",
+            "postgres.parameters.auto_explain.log_min_duration: not set -> 1s",
+            "postgres.parameters.work_mem: not set -> 64MB",
+            "sync_site: any -> other",
+        ]
+    );
+    for change in changes {
+        match change.before {
+            Some(value) => after.assign(&change.key, &value).expect("a setting"),
+            None => after.unassign(&change.key).expect("a setting"),
+        }
+    }
+    assert_eq!(after, before);
+    after
+        .assign("postgres.a b", "1")
+        .expect("its name is looked at later");
+    assert!(after.validate().is_err());
+}
+
+#[test]
+fn wrong_values_and_unknown_keys_leave_the_settings_alone() {
+    let mut settings = Settings::default();
+    for (key, value) in [
+        ("sync_mode", "sometimes"),
+        ("sync_standbys", "-1"),
+        ("timing", "fast"),
+        ("max_lag_bytes", "1XB"),
+        ("x", "1"),
+    ] {
+        assert!(settings.assign(key, value).is_err(), "{key} = {value} was taken");
+    }
+    assert_eq!(settings, Settings::default());
+}
+
+#[test]
+fn values_are_stored_in_the_form_that_released_agents_read() {
+    let mut settings = Settings::default();
+    for (key, text, stored) in [
+        ("slot_budget_bytes", "30GB", "32212254720"),
+        ("timing.lease_ms", "1.5s", "1500"),
+        ("backup_window_minutes", "2h", "120"),
+        ("backup_jitter_minutes", "5", "5"),
+        ("backup_rate_mb", "50MB/s", "50"),
+        ("backup_schedule", "@daily UTC", "0 0 * * *"),
+        ("dump_schedule", "every 30min", "every 30m"),
+    ] {
+        settings.assign(key, text).expect(key);
+        assert_eq!(settings.named()[key], stored);
+    }
+    assert!(!settings.uses_time_zones());
+    settings.restart_schedule = "0 2 * * * Europe/Paris".to_owned();
+    assert!(settings.uses_time_zones());
+}
+
+#[test]
+fn an_unknown_key_suggests_the_postgres_prefix() {
+    let error = Settings::default()
+        .assign("work_mem", "64MB")
+        .expect_err("unknown");
+    assert!(error.to_string().contains("postgres.work_mem"), "{error}");
+}
