@@ -28,6 +28,7 @@ pub fn server_config(
         rollout_role: config.rollout_role.clone(),
         tablespace_map: postgres.tablespace_map.clone(),
         wal_dir: postgres.wal_dir.clone(),
+        environment_file: postgres.environment_file.clone(),
         wal_commands,
         state_dir: config.node.state_dir.clone(),
     }

@@ -157,6 +157,13 @@ impl Drop for Meter {
     }
 }
 
+/// Warns on standard error that `operation` empties unlogged tables. Call it before [`confirm`].
+///
+/// The warning is unconditional: the primary may be unreachable, and a scheduled operation affects future tables too.
+pub fn warn_unlogged(operation: &str) {
+    eprintln!("warning: any unlogged tables will be empty after {operation}");
+}
+
 /// Asks on standard error whether to go on; only where a person can answer.
 ///
 /// # Errors

@@ -350,6 +350,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     }
     let tablespace_map = tablespace_map(reader);
     let wal_dir = path(reader, "postgres.wal_dir", false);
+    let environment_file = path(reader, "postgres.environment_file", false);
     Some(Postgres {
         data_dir: data_dir?,
         bin_dir,
@@ -364,6 +365,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
         parameters,
         tablespace_map,
         wal_dir,
+        environment_file,
     })
 }
 

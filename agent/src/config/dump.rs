@@ -162,6 +162,9 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
             toml::Value::Array(postgres.hba.iter().map(|line| text(line)).collect()),
         ));
         values.push(("postgres.parameters", table(&postgres.parameters)));
+        if let Some(file) = &postgres.environment_file {
+            values.push(("postgres.environment_file", path(file)));
+        }
         values.extend(
             postgres
                 .wal_dir

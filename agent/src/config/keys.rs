@@ -226,6 +226,13 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
          depends on. `pgctl list` and `pgctl explain` report values that do not take effect, and why.",
     ),
     (
+        "postgres.environment_file",
+        "an absolute path",
+        "none",
+        "File of `NAME=VALUE` lines that are added to the environment of PostgreSQL and `pg_rewind`, for \
+         `archive_command` and `restore_command`. To apply a change, restart the agent and then PostgreSQL.",
+    ),
+    (
         "postgres.wal_dir",
         "an absolute path",
         "the location used by the previous data directory",

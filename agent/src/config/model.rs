@@ -131,6 +131,8 @@ pub struct Postgres {
     pub parameters: BTreeMap<String, String>,
     /// The folder that `pg_wal` goes to when a data directory is made. Absolute.
     pub wal_dir: Option<PathBuf>,
+    /// A file of environment variables for `archive_command` and `restore_command`.
+    pub environment_file: Option<PathBuf>,
     /// Where this node has a tablespace that other nodes have elsewhere. Absolute, without a slash at the end.
     pub tablespace_map: BTreeMap<PathBuf, PathBuf>,
 }

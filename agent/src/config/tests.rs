@@ -411,7 +411,7 @@ fn a_dump_is_a_valid_file_that_means_the_same() {
 fn a_dump_shows_every_key_that_is_declared() {
     let full = changed(
         "hba",
-        "os_user = \"pg\"\nbin_dir = \"/usr/bin\"\nwal_dir = \"/wal\"\nhba",
+        "os_user = \"pg\"\nbin_dir = \"/usr/bin\"\nwal_dir = \"/wal\"\nenvironment_file = \"/env\"\nhba",
     );
     let more = "[rollout]\nrole = \"app\"\n[security]\nsecret_file = \"/key\"\n[http]\ncertificate = \"/crt\"\nkey = \"/key\"\n\
                 [address]\nprimary = [\"10.0.0.100/24\"]\ninterface = \"eth0\"\n";

@@ -1,5 +1,6 @@
 //! The operating system's user that the server runs as.
 
+use super::environment::Environment;
 use super::{InstanceConfig, PgError};
 use nix::unistd::{Gid, Uid, User, getgrouplist, setgid, setgroups, setuid};
 use std::ffi::CString;
@@ -18,6 +19,8 @@ pub struct Account {
     pub name: String,
     pub uid: Uid,
     pub gid: Gid,
+    /// Not applied by [`Account::command`]: temporary servers must not get the archive's credentials.
+    pub environment: Environment,
     groups: Vec<Gid>,
     home: PathBuf,
     /// The agent is root and has to become this user for each process it starts.
@@ -71,6 +74,7 @@ impl Account {
         Ok(Account {
             uid: user.uid,
             gid: user.gid,
+            environment: Environment::read(config.environment_file.as_deref())?,
             groups,
             home: user.dir,
             name: user.name,
@@ -85,6 +89,7 @@ impl Account {
             name: String::new(),
             uid: Uid::effective(),
             gid: Gid::effective(),
+            environment: Environment::default(),
             groups: Vec::new(),
             home: PathBuf::new(),
             switch: false,

@@ -38,6 +38,7 @@ impl Instance {
         let config = InstanceConfig {
             parameters: settings.parameters.clone(),
             hba: settings.hba.clone(),
+            environment_file: None,
             ..self.config().clone()
         };
         let mut refused = refused_settings(&config)?;

@@ -37,7 +37,7 @@ impl Instance {
         for ours in self
             .owned_settings(&conf)
             .into_iter()
-            .filter(|ours| !lent(ours.name))
+            .filter(|ours| !lent(ours.name) && !ours.yields_on_primary())
         {
             // Of what existed before the agent came, only what is really otherwise is worth a word.
             let wanted = said

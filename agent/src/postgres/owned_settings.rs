@@ -4,6 +4,7 @@ use super::certificates::conninfo_pairs;
 use super::conf_text::write_conninfo;
 use super::control_file::ControlData;
 use super::limits::{SENDERS_MIN, lowered};
+use super::member_timeout::{self, MEMBER_TIMEOUT};
 use super::{Credentials, InstanceConfig, ServerConf};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ pub struct Owned {
 }
 
 /// Of these what people have set counts, wherever they have: also in the server's own files, as a server has them that existed before.
-pub const RESPECTED: [&str; 19] = [
+pub const RESPECTED: [&str; 22] = [
     "archive_timeout",
     "max_connections",
     "max_locks_per_transaction",
@@ -25,6 +26,7 @@ pub const RESPECTED: [&str; 19] = [
     "max_replication_slots",
     "max_wal_senders",
     "max_worker_processes",
+    "password_encryption",
     "reserved_connections",
     "restore_command",
     "ssl",
@@ -37,6 +39,8 @@ pub const RESPECTED: [&str; 19] = [
     "wal_keep_size",
     "wal_level",
     "wal_log_hints",
+    "wal_receiver_timeout",
+    "wal_retrieve_retry_interval",
 ];
 /// WAL to keep so that a rewind finds the last common checkpoint, MiB.
 const WAL_KEEP_MIB: u64 = 256;
@@ -48,6 +52,11 @@ pub const KEEPS_LOGICAL_SLOTS: u32 = 17;
 pub const SLOTS_ARE_READ_IN: &str = "postgres";
 
 impl Owned {
+    /// The operator's value takes effect on the primary, where subscriptions use it.
+    pub fn yields_on_primary(&self) -> bool {
+        matches!(self.name, "wal_receiver_timeout" | "wal_retrieve_retry_interval")
+    }
+
     /// It is more than people asked for, and does all that theirs would.
     pub fn is_a_floor(&self) -> bool {
         self.why == ROOM || self.name == "wal_keep_size"
@@ -119,11 +128,13 @@ pub fn owned(
         on_off(conf.standby_cluster),
         "another site checks it before promotion",
     );
-    own(
-        "password_encryption",
-        text("scram-sha-256"),
-        "weaker password hashes can be replayed",
-    );
+    if user("password_encryption").is_none() {
+        own(
+            "password_encryption",
+            text("scram-sha-256"),
+            "the default pg_hba.conf entry requires SCRAM",
+        );
+    }
 
     let wal_level = if user("wal_level").as_deref() == Some("logical") {
         "logical"
@@ -213,17 +224,31 @@ pub fn owned(
         format!("{budget}MB"),
         "a slot must not fill the disk; set slot_budget_bytes instead",
     );
-    own("wal_sender_timeout", text("3s"), FAST_LOSS);
-    own("wal_receiver_timeout", text("3s"), FAST_LOSS);
-    own("tcp_keepalives_idle", text("5"), FAST_LOSS);
-    own("tcp_keepalives_interval", text("2"), FAST_LOSS);
-    own("tcp_keepalives_count", text("3"), FAST_LOSS);
-    own("tcp_user_timeout", text("10s"), FAST_LOSS);
-    own(
-        "wal_retrieve_retry_interval",
-        text("100ms"),
-        "the default would delay one failover in four by 5 s",
-    );
+    let timeout_s = match user(MEMBER_TIMEOUT).map(|value| member_timeout::parse_seconds(&value)) {
+        Some(Some(seconds)) => seconds,
+        Some(None) => {
+            // Owning the setting makes `config set` reject the value, and `explain` report it.
+            let seconds = member_timeout::DEFAULT_SECONDS;
+            own(
+                MEMBER_TIMEOUT,
+                format!("{seconds}s"),
+                member_timeout::VALID_VALUES,
+            );
+            seconds
+        }
+        None => member_timeout::DEFAULT_SECONDS,
+    };
+    // Logical apply workers read the next two settings as well, but they never run on a standby.
+    if conf.upstream.is_some() {
+        own("wal_receiver_timeout", format!("{timeout_s}s"), FAST_LOSS);
+    }
+    if conf.upstream.is_some() || user("wal_retrieve_retry_interval").is_none() {
+        own(
+            "wal_retrieve_retry_interval",
+            text("100ms"),
+            "the default would delay one failover in four by 5 s",
+        );
+    }
     if major >= 14 {
         own(
             "recovery_init_sync_method",
@@ -305,7 +330,7 @@ pub fn owned(
 
     own(
         "primary_conninfo",
-        primary_conninfo(config, conf, credentials, major),
+        primary_conninfo(config, conf, credentials, major, timeout_s),
         "the cluster chooses each standby's upstream",
     );
     own(
@@ -349,11 +374,14 @@ fn primary_conninfo(
     conf: &ServerConf,
     credentials: &Credentials,
     major: u32,
+    timeout_s: u32,
 ) -> String {
     let Some(upstream) = &conf.upstream else {
         return String::new();
     };
     let (port, passfile) = (upstream.port.to_string(), passfile(config).display().to_string());
+    let timeout_ms = (timeout_s * 1000).to_string();
+    let options = member_timeout::sender_options(timeout_s);
     let mut pairs = vec![
         ("host", upstream.host.as_str()),
         ("port", &port),
@@ -364,7 +392,8 @@ fn primary_conninfo(
         ("keepalives_idle", "2"),
         ("keepalives_interval", "1"),
         ("keepalives_count", "3"),
-        ("tcp_user_timeout", "3000"),
+        ("tcp_user_timeout", &timeout_ms),
+        ("options", &options),
     ];
     if major >= KEEPS_LOGICAL_SLOTS && !upstream.outside {
         // Not for the WAL, but for whoever copies logical slots from there.

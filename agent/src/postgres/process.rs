@@ -261,6 +261,7 @@ impl Instance {
         let mut command = self
             .account()
             .command(&self.binaries().program("postgres"), detach);
+        command.envs(self.account().environment.variables());
         command.arg("-D").arg(data_dir).arg("-c");
         command.arg(format!(
             "config_file={}",

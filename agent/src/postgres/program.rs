@@ -90,6 +90,8 @@ impl Instance {
         let mut command = self.account().command(&path, |_| {});
         command
             .args(&program.args)
+            // pg_rewind runs restore_command.
+            .envs(self.account().environment.variables())
             .env("LC_ALL", "C")
             .envs(program.env.iter().map(|(k, v)| (k, v)));
         command

@@ -143,6 +143,7 @@ impl Primary {
             ("keepalives_idle", "2"),
             ("keepalives_interval", "1"),
             ("keepalives_count", "3"),
+            ("tcp_user_timeout", "5000"),
         ])
     }
 }

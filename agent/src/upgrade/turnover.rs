@@ -229,7 +229,7 @@ pub(super) async fn pass_a_mark(
 const SEQUENCES: &str = "SELECT string_agg(format('SELECT %L, last_value, is_called FROM %I.%I', \
     format('%I.%I', n.nspname, c.relname), n.nspname, c.relname), ' UNION ALL ') \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' \
+    WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' AND n.nspname <> 'pgctl' \
     AND (NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e') \
     OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension))";
 

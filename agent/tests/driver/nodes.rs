@@ -232,6 +232,7 @@ fn start_node(
         superuser: "postgres".to_owned(),
         rollout_role: None,
         wal_dir: None,
+        environment_file: None,
         tablespace_map: BTreeMap::new(),
         wal_commands: None,
         state_dir: state_dir.clone(),

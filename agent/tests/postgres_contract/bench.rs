@@ -111,6 +111,7 @@ impl Bench {
             superuser: "postgres".to_owned(),
             rollout_role: None,
             wal_dir: None,
+            environment_file: None,
             tablespace_map: std::collections::BTreeMap::new(),
             wal_commands: None,
             state_dir: home.join("state"),

@@ -16,4 +16,5 @@ mod receipts;
 mod rejoin;
 mod replication;
 mod rollouts;
+mod stock_behavior;
 mod tablespaces;

@@ -57,6 +57,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 .to_owned(),
         });
     }
+    output::warn_unlogged("the failover");
     confirm(&format!("Promote {}?", risk.to), args.yes)?;
     let request = FailoverRequest {
         request: Session::request_id(),

@@ -94,6 +94,9 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             yes,
         }) => {
             if *off {
+                if *yes_fence_primary {
+                    output::warn_unlogged("the primary is fenced");
+                }
                 confirm(&format!("Power off the machine of {node}?"), *yes)?;
             }
             let request = TestFenceRequest {
@@ -138,6 +141,9 @@ async fn fence(frame: &Frame, args: &Args) -> Result<(), Failure> {
     } else {
         format!("Stop PostgreSQL on {node} and keep it stopped?")
     };
+    if args.yes_fence_primary {
+        output::warn_unlogged("the primary is fenced");
+    }
     confirm(&question, args.yes)?;
     let request = FenceNodeRequest {
         request: Session::request_id(),

@@ -117,6 +117,9 @@ async fn with_current_settings(frame: &Frame, args: &Args) -> Result<(Cluster, V
 }
 
 async fn restart(frame: &Frame, args: &Args, plan: Plan, due: Option<i64>) -> Result<(), Failure> {
+    if plan.primary.is_some() {
+        output::warn_unlogged("the restart");
+    }
     confirm(&plan.question(due), args.yes)?;
     let request = RestartServersRequest {
         request: Session::request_id(),

@@ -130,6 +130,9 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
         return Err(Failure::usage("the connection string is empty".to_owned()));
     }
     let before = frame.session.cluster().await?;
+    if before.site.is_none() {
+        output::warn_unlogged("the change to a standby cluster");
+    }
     let question = match &before.site {
         None => format!(
             "Writes to {} will be unavailable until you run \"pgctl site promote\" on either cluster. Continue?",
@@ -182,6 +185,7 @@ async fn promote(frame: &Frame, args: &Promote) -> Result<(), Failure> {
                 lsn => lsn,
             }
         );
+        output::warn_unlogged("the promotion");
         confirm(&question, args.yes)?;
     }
     let request = DirectSiteRequest {

@@ -88,7 +88,7 @@ const STATES: &str = "SELECT s.subname, s.subenabled, w.pid IS NOT NULL, \
 const STATISTICS: &str = "SELECT subname, to_jsonb(s) FROM pg_stat_subscription_stats s";
 /// Of those that both sides have; a sequence that was never used has no value.
 const SEQUENCES: &str = "SELECT format('%I.%I', schemaname, sequencename), last_value FROM pg_sequences \
-    WHERE last_value IS NOT NULL AND schemaname !~ '^pg_'";
+    WHERE last_value IS NOT NULL AND schemaname !~ '^pg_' AND schemaname <> 'pgctl'";
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     match &args.verb {

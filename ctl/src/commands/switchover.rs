@@ -38,6 +38,9 @@ pub struct Args {
 
 pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     let due = to_come("--at", args.at.as_deref())?;
+    if !args.cancel {
+        output::warn_unlogged("the switchover");
+    }
     if due.is_some() || args.cancel {
         return plan(frame, args, due).await;
     }

@@ -156,6 +156,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                     LOOKS,
                 ),
             };
+            output::warn_unlogged("the cutover");
             confirm(question, answer.yes)?;
             let end = order(&session, "cutover", false, &["switched"], undone).await?;
             let end = with_its_pause(&session, end, looks).await;
@@ -168,6 +169,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Command::Rollback(args) if is_in_place(&session).await? => {
             let question =
                 "Switch all clients back to the old version and lose all writes since the cutover?";
+            output::warn_unlogged("the rollback");
             // What is refused without the flag need not be asked first.
             confirm(question, args.answer.yes || !args.accept_data_loss)?;
             order(&session, "rollback", args.accept_data_loss, &[], &["switched"]).await?;

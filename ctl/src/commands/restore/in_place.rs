@@ -102,6 +102,7 @@ async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Clus
         return lines.iter().try_for_each(output::line);
     }
     lines.iter().for_each(|line| eprintln!("{line}"));
+    output::warn_unlogged("the restore, even if you abort it");
     let question = format!(
         "Stop cluster \"{}\" and restore it on node \"{}\"?",
         cluster.name, member.name

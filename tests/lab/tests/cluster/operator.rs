@@ -45,10 +45,7 @@ async fn settings_reach_every_server(scene: &Scene) -> Result<()> {
     for (wrong, why) in [
         ("postgres.wrok_mem=8MB", "did you mean work_mem?"),
         ("postgres.work_mem=much", "work_mem"),
-        (
-            "postgres.wal_receiver_timeout=1h",
-            "a lost connection must be noticed",
-        ),
+        ("postgres.pgctl.member_timeout=1h", "only whole seconds"),
         ("postgres.hba=hots all all all trust", "invalid connection type"),
     ] {
         let refused = cluster.pgctl(&["config", "set", wrong]).await?;

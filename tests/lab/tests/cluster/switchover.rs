@@ -75,7 +75,9 @@ async fn a_switchover_to_a_node_that_cannot_take_over_is_refused_or_ends_where_i
             .pgctl(&["switchover", "--to", target, "--yes"])
             .await?;
         ensure!(!done.status.success(), "a switchover to {target} was accepted");
-        ensure!(!done.stderr.is_empty(), "it was refused without a word");
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        ensure!(stderr.contains("pgctl: "), "no error message: {stderr}");
+        ensure!(stderr.contains("unlogged"), "no warning: {stderr}");
     }
     let gone = scene.others[1].clone();
     scene.cluster.node_mut(&gone).power_off()?;

@@ -1,0 +1,121 @@
+//! Applications and other tools see stock PostgreSQL, apart from the differences that the manual lists.
+
+use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
+use agent_core::pg::TimelineId;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+const MANUAL: &str = include_str!("../../../docs/postgresql-settings.md");
+/// Reads `reset_val`, because `setting` is 0 for the TCP parameters on a Unix socket.
+const SETTINGS: &str = "SELECT name, reset_val FROM pg_settings \
+    WHERE (context <> 'internal' OR name = 'data_checksums') AND name NOT IN ('config_file', 'data_directory')";
+
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn settings(bench: &Bench, node: &Node) -> BTreeMap<String, String> {
+    let mut psql = node.pg.program_command(&bench.bin_dir.join("psql"));
+    psql.arg("-h").arg(&node.config.socket_dir);
+    psql.arg(format!("--port={}", node.config.port));
+    run(psql.args(["-U", "postgres", "-AtXc", SETTINGS]))
+        .lines()
+        .map(|line| line.split_once('|').unwrap())
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
+/// The settings of a server that only `initdb` and `pg_ctl` have touched.
+fn plain_settings(bench: &Bench) -> BTreeMap<String, String> {
+    let mut node = bench.node("plain");
+    let home = node.config.data_dir.parent().unwrap().to_owned();
+    std::fs::set_permissions(&home, std::fs::Permissions::from_mode(0o777)).unwrap();
+    node.config.socket_dir = home.clone();
+    let program = |name: &str| {
+        let mut command = node.pg.program_command(&bench.bin_dir.join(name));
+        command.arg("-D").arg(&node.config.data_dir);
+        command
+    };
+    run(program("initdb").args(["-N", "-Atrust", "-Upostgres", "--locale=C.UTF-8"]));
+    let mut start = program("pg_ctl");
+    start.arg("-l").arg(home.join("log"));
+    start
+        .arg("-o")
+        .arg(format!("-p {} -k {}", node.config.port, home.display()));
+    for (name, value) in &node.config.parameters {
+        start.arg("-o").arg(format!("-c {name}={value}"));
+    }
+    run(start.arg("start"));
+    let found = settings(bench, &node);
+    run(program("pg_ctl").args(["-m", "immediate", "stop"]));
+    found
+}
+
+fn has_documented_reason(name: &str) -> bool {
+    MANUAL.lines().any(|line| {
+        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
+        matches!(cells[..], ["", names, _, reason, ""] if names.contains(&format!("`{name}`")) && !reason.is_empty())
+    })
+}
+
+#[test]
+fn the_manual_explains_every_difference_from_a_plain_server() {
+    on_each_version(|bench| async move {
+        let plain = plain_settings(&bench);
+        let primary = bench.primary("n1", 2).await;
+        let standby = bench.standby_of(&primary, "n2").await;
+        let (primary, standby) = (settings(&bench, &primary), settings(&bench, &standby));
+        let unexplained: Vec<_> = primary
+            .iter()
+            .chain(&standby)
+            .filter(|(name, value)| plain.get(*name) != Some(*value) && !has_documented_reason(name))
+            .collect();
+        assert!(unexplained.is_empty(), "missing from the manual: {unexplained:?}");
+        for name in ["wal_sender_timeout", "wal_receiver_timeout", "tcp_user_timeout"] {
+            assert_eq!(primary[name], plain[name], "{name}");
+        }
+        assert_eq!(standby["wal_receiver_timeout"], "3000");
+    });
+}
+
+#[test]
+fn a_silent_member_is_disconnected_although_the_server_has_no_timeout() {
+    on_each_version(|bench| async move {
+        let primary = bench.primary("n1", 2).await;
+        let mut unlimited = conf(None);
+        unlimited
+            .settings
+            .parameters
+            .insert("wal_sender_timeout".to_owned(), "0".to_owned());
+        primary.pg.reconfigure(&unlimited).await.unwrap();
+        let standby = bench.standby_of(&primary, "n2").await;
+        assert_eq!(primary.value("SHOW wal_sender_timeout").await, "0");
+        primary.until_primary(|view| view.standbys.len() == 1).await;
+        let receiver = standby.value("SELECT pid FROM pg_stat_wal_receiver").await;
+        kill(Pid::from_raw(receiver.parse().unwrap()), Signal::SIGSTOP).unwrap();
+        primary.until_primary(|view| view.standbys.is_empty()).await;
+    });
+}
+
+#[test]
+fn commands_of_the_server_inherit_the_environment_file() {
+    on_each_version(|bench| async move {
+        let mut config = bench.config("n1");
+        let file = config.state_dir.join("archive.env");
+        std::fs::write(&file, "WALG_KEY='a b'\n").unwrap();
+        config.environment_file = Some(file);
+        let node = Node::open(config);
+        node.pg.initdb().await.unwrap();
+        node.pg.start(&conf(None)).await.unwrap();
+        node.until_standby(|_| true).await;
+        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        let copy = "CREATE TABLE public.seen (v text); COPY public.seen FROM PROGRAM 'printenv WALG_KEY'";
+        node.pg.run_sql(copy).await.unwrap();
+        assert_eq!(node.value("SELECT v FROM public.seen").await, "a b");
+    });
+}
