@@ -225,6 +225,7 @@ impl Agent<'_> {
         }
         watchman::start(&node, stop.clone())
             .context("could not start the health probe threads (check the thread limit)")?;
+        tokio::spawn(crate::driver::wal_backlog::run(node.clone(), stop.clone()));
         let coordinator = Coordinator::new(node.clone());
         let overview: Arc<dyn Overview> = Arc::new(DriverOverview::new(node.clone(), coordinator.clone()));
         supervision.open(SupervisionServer::new(SupervisionService::new(

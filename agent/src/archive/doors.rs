@@ -145,6 +145,13 @@ impl Door {
         known: &Arc<Known>,
         patience: Duration,
     ) -> Result<Opened, Error> {
+        // This is no failure of the repository, so it is not cached.
+        if (known.sight)().cluster_id.is_empty() {
+            return Err(Error::NotThisOne {
+                repository: self.config.name.clone(),
+                why: "the agent has not loaded its cluster ID yet".to_owned(),
+            });
+        }
         let begun = Instant::now();
         let patience = if self.slow.load(Ordering::Relaxed) {
             Duration::ZERO
@@ -162,6 +169,8 @@ impl Door {
         if let Some((at, why)) = self.trouble().clone()
             && at.elapsed() < REST
         {
+            let prefix = format!("repository \"{}\": ", self.config.name);
+            let why = why.strip_prefix(&prefix).unwrap_or(&why).to_owned();
             return Err(Error::NotThisOne {
                 repository: self.config.name.clone(),
                 why,
@@ -170,16 +179,13 @@ impl Door {
         let (door, line, known) = (Arc::clone(self), line.clone(), Arc::clone(known));
         // By itself, so that whoever waits can go on without it; the lock lets nobody else try meanwhile.
         let opening = tokio::spawn(async move {
-            let starting = (known.sight)().cluster_id.is_empty();
             let opened = try_open(&door.config, &known, &line).await;
             *door.trouble() = opened
                 .as_ref()
                 .err()
                 .map(|error| (Instant::now(), error.to_string()));
             door.slow.store(false, Ordering::Relaxed);
-            if starting && let Err(error) = &opened {
-                tracing::info!(repository = door.config.name, %error, "repository is not open yet");
-            } else if let Err(error) = &opened {
+            if let Err(error) = &opened {
                 tracing::error!(repository = door.config.name, %error, "could not open repository; unarchived WAL remains in pg_wal");
             }
             let opened = opened?;
@@ -254,12 +260,6 @@ async fn try_open(config: &RepositoryConfig, known: &Known, line: &Line) -> Resu
         cluster_id: (known.sight)().cluster_id,
         at_ms: i64::try_from(stamp().0).unwrap_or(i64::MAX),
     };
-    if owner.cluster_id.is_empty() {
-        return Err(Error::NotThisOne {
-            repository: name.clone(),
-            why: "the agent has not loaded its cluster ID yet".to_owned(),
-        });
-    }
     claim(&plain, line, &owner).await?;
     let wal = plain.for_wal(line).await?;
     tracing::info!(repository = name, id = plain.id(), "opened repository");
@@ -300,6 +300,12 @@ mod tests {
         };
         let doors = Doors::new(&config, Arc::new(sight));
         let line = Line::of_parts("demo", "7");
+        let starting = Doors::new(&config, Arc::new(Sight::default));
+        assert!(starting.plain(&line).await.is_err());
+        assert!(
+            starting.doors[0].trouble().is_none(),
+            "an unknown cluster ID was cached"
+        );
         let uses = async || {
             // As if it had been looked at long ago.
             let long_ago = Instant::now()
@@ -315,6 +321,8 @@ mod tests {
         while uses().await.is_ok() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        let cached = doors.usable(&line).await.1.expect("an error").to_string();
+        assert_eq!(cached, doors.shown()[0].2);
         let lost = std::slice::from_ref(&first);
         let (second, _) = begin_anew(&config.repositories[0], lost)
             .await

@@ -163,8 +163,10 @@ impl Pusher {
                 }
                 self.lock_tally().failed(&error, now_ms);
                 // These are expected while the agent starts or stops, or the primary changes.
-                let expected = matches!(*error, PushError::NotKnownYet { .. } | PushError::GivenUp)
-                    || (self.sight)().cluster_id.is_empty();
+                let expected = matches!(
+                    *error,
+                    PushError::NotKnownYet { .. } | PushError::GivenUp | PushError::NoClusterId
+                ) || (self.sight)().cluster_id.is_empty();
                 if expected {
                     tracing::info!(file = %name, %error, "WAL archiving postponed");
                 } else {
@@ -351,6 +353,10 @@ impl Pusher {
         if file.is_placeholder() {
             // The agent's own, for a timeline number that was skipped: nobody needs it but servers that run.
             return Ok(Stored::Already);
+        }
+        // A repository error here would allow the segment to be discarded.
+        if (self.sight)().cluster_id.is_empty() {
+            return Err(PushError::NoClusterId);
         }
         // What can be used gets the file, also while another one cannot; it is asked for again until all have it.
         let (usable, mut trouble) = self.doors.usable_without(&line, without).await;

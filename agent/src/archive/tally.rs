@@ -84,6 +84,8 @@ pub(super) enum PushError {
     NotKnownYet { name: String },
     #[error("data directory of this node is not readable yet")]
     NoIdentity,
+    #[error("the agent has not loaded its cluster ID yet")]
+    NoClusterId,
     #[error("archiving of WAL file \"{name}\" timed out during server shutdown; the file is kept")]
     ShuttingDown { name: String },
     #[error("WAL archiving timed out after {}", Span(*.0))]

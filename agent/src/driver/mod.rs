@@ -29,6 +29,7 @@ mod starting;
 mod state_follower;
 mod stonith;
 pub mod supervision;
+pub mod wal_backlog;
 pub mod watchman;
 
 pub use announce::announce;

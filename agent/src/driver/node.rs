@@ -94,6 +94,8 @@ pub struct ServerSide {
     pub hung: watch::Sender<Epoch>,
     /// Held while something is done to the server; guards what its include file is known to say.
     pub(super) hands: tokio::sync::Mutex<Hands>,
+    /// Held while the agent archives or removes WAL for the server.
+    pub(super) wal_backlog: tokio::sync::Mutex<()>,
 }
 
 /// Something that may wait for long, and must not hold the loop up: a health answer decays when the loop stands still.
@@ -225,6 +227,7 @@ impl Node {
                 vitals: watch::channel(Vitals::default()).0,
                 hung: watch::channel(Epoch(0)).0,
                 hands: Default::default(),
+                wal_backlog: Default::default(),
             }),
             kernel_lease: guards.kernel_lease,
             watchdog: guards.watchdog,

@@ -232,6 +232,7 @@ async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
 async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), PerformError> {
     let server = server_of(&node)?;
     let mut hands = server.hands.lock().await;
+    super::wal_backlog::archive_before_rewind(&node, server).await;
     hands.conf = None;
     // If the agent dies half way, its next life must not start what is left.
     node.mark(None, true).await?;

@@ -226,6 +226,10 @@ impl Instance {
             .filter(|(name, _)| !parameters.contains_key(**name) && !main.contains_key(**name))
             .map(|(name, value)| (*name, value));
         section(&mut text, "logging defaults", silent);
+        if let Some(command) = self.standby_restore_command(conf) {
+            let setting = std::iter::once(("restore_command", &command));
+            section(&mut text, "timeline history comes from the upstream", setting);
+        }
         let ours = self.owned_settings(conf);
         section(
             &mut text,

@@ -3,7 +3,7 @@
 //! PostgreSQL finds the latest timeline by asking for one history file after another until one is missing. So every ID
 //! below the current timeline needs a file, and the highest file must describe a real timeline.
 
-use super::{Instance, PgError, data_mark, durable_file, wal_files};
+use super::{Instance, PgError, ServerConf, control_file, data_mark, durable_file, wal_files};
 use agent_core::pg::{TimelineHistory, TimelineId};
 use std::path::{Path, PathBuf};
 
@@ -17,20 +17,55 @@ pub(super) fn status_path(data_dir: &Path, timeline: TimelineId, status: &str) -
     wal_files::folder(data_dir).join(format!("archive_status/{:08X}.history.{status}", timeline.0))
 }
 
+/// Whether `timeline` is newer than this data directory and forked off before its position. A server that selects it
+/// as the latest timeline refuses to start.
+fn is_unreachable(data_dir: &Path, timeline: TimelineId) -> bool {
+    let (Ok(Some(control)), Ok(history)) = (
+        control_file::read(data_dir),
+        wal_files::history(data_dir, timeline),
+    ) else {
+        return false;
+    };
+    let own = control.file.newest_timeline();
+    let reached = control.file.checkpoint.max(control.file.min_recovery);
+    timeline > own && history.end_of(own) < Some(reached) && !data_dir.join("backup_label").exists()
+}
+
 /// Removes placeholders that no real timeline follows. An interrupted promotion or WAL receiver leaves them, and a
 /// starting server would choose the last one as its recovery target and never become consistent.
+///
+/// Also renames trailing history files of unreachable timelines, which a server may have fetched from a shared archive.
 pub(super) fn remove_trailing_placeholders(data_dir: &Path) -> Result<(), PgError> {
-    while let Some(last) = data_mark::newest_timeline(data_dir).filter(|last| is_placeholder(data_dir, *last))
-    {
+    while let Some(last) = data_mark::newest_timeline(data_dir) {
+        let path = wal_files::history_path(data_dir, last);
+        if !is_placeholder(data_dir, last) {
+            if !is_unreachable(data_dir, last) {
+                break;
+            }
+            std::fs::rename(&path, path.with_extension("unreachable"))
+                .map_err(PgError::file("rename", &path))?;
+            tracing::warn!(
+                timeline = last.0,
+                "renamed the history file of a timeline that this server cannot follow"
+            );
+        }
         for status in ["ready", "done"] {
             durable_file::remove(&status_path(data_dir, last, status))?;
         }
-        durable_file::remove(&wal_files::history_path(data_dir, last))?;
+        durable_file::remove(&path)?;
     }
     Ok(())
 }
 
 impl Instance {
+    /// The operator's `restore_command`, restricted to WAL segments. Any promoted copy of the cluster can add a timeline
+    /// to a shared archive, and a standby would follow it. The WAL receiver fetches the upstream's history files instead.
+    pub(super) fn standby_restore_command(&self, conf: &ServerConf) -> Option<String> {
+        let command = self.said(conf).remove("restore_command")?;
+        (conf.recovery.is_none() && !command.trim().is_empty())
+            .then(|| format!("case %f in *.history) exit 1;; esac; {command}"))
+    }
+
     /// Durably writes a placeholder for each of `timelines`.
     pub(super) fn write_placeholders(
         &self,

@@ -27,6 +27,7 @@
 //! | `backup_source`, `base_backup_stream`, `merged_archive` | what the archive reads for a base backup; with tablespaces |
 //! | `schema_server`, `scratch` | what schema changes need: sessions, the schema as SQL, an empty server to try them on |
 //! | `pg_upgrade`, `copy_at` | another major version's data directory out of this one |
+//! | `wal_backlog`, `wal_cleanup` | archiving and removing WAL when the server cannot |
 //! | `wal_place` | `pg_wal` on a disk of its own |
 //! | `tablespaces` | what lies outside of the data directory goes with it |
 //! | `program`, `initdb`, `base_backup`, `rewind`, `fork_point`, `aside` | making, copying and mending data directories |
@@ -107,6 +108,8 @@ mod source;
 mod standby;
 mod tablespaces;
 mod target;
+mod wal_backlog;
+mod wal_cleanup;
 mod wal_files;
 mod wal_place;
 mod walsender;
@@ -127,4 +130,5 @@ pub use pulse::{Beat, CommitPulse, KeptPulse};
 pub use roles::role_for_upgrades;
 pub use session::Session;
 pub use slots::{SLOT_PREFIX, UPGRADE_SLOTS};
+pub use wal_backlog::Backlog;
 pub use wal_place::{noted_wal_place, wal_elsewhere};

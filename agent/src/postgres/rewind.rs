@@ -153,14 +153,16 @@ impl Instance {
     /// server's configuration, which the next start writes anew.
     fn fetches_target_wal(&self) -> Result<bool, PgError> {
         let of_operator = self.last_operators().parameters.remove("restore_command");
-        let Some(commands) = &self.config().wal_commands else {
-            return Ok(of_operator.is_some_and(|command| !command.trim().is_empty()));
+        let command = match (&self.config().wal_commands, &of_operator) {
+            (Some(commands), _) => &commands.exact,
+            (None, Some(command)) if !command.trim().is_empty() => command,
+            (None, _) => return Ok(false),
         };
         let path = self.config().data_dir.join(INCLUDE_FILE);
         let mut text = std::fs::read_to_string(&path).map_err(PgError::file("read", &path))?;
         text.push_str(&format!(
             "# for a rewind\nrestore_command = {}\n",
-            quote_setting(&commands.exact)
+            quote_setting(command)
         ));
         durable_file::replace(&path, &text, self.account(), 0o600)?;
         Ok(true)

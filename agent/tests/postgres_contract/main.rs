@@ -18,3 +18,4 @@ mod replication;
 mod rollouts;
 mod stock_behavior;
 mod tablespaces;
+mod wal_backlog;

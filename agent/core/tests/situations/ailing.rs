@@ -318,6 +318,11 @@ fn full_wal_volume_moves_the_primary_to_a_node_with_room() {
         _ => None,
     };
     assert_eq!(started(&view).map(|(to, _)| to), Some(N2));
+    // n2 cannot archive either, and will be full soon.
+    let mut filling = peer(N2, 1 << 30);
+    filling.archive.get_or_insert_default().ready = 100;
+    view.peers[0] = filling.into();
+    assert_eq!(started(&view).map(|(to, _)| to), Some(N3));
     // n2 has as little.
     view.peers[0] = peer(N2, 1 << 20).into();
     assert_eq!(started(&view).map(|(to, _)| to), Some(N3));

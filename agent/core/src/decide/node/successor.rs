@@ -8,6 +8,13 @@ use crate::shared::Shared;
 use crate::units::Size;
 use crate::view::{NodeReport, Server};
 
+/// Whether unarchived WAL takes more space on a node than is still free. Assumes the default segment size.
+fn is_filling_up(report: &NodeReport) -> bool {
+    let free = report.pg.as_ref().and_then(|pg| pg.vitals.wal_disk()?.free_bytes);
+    free.zip(report.archive.as_ref())
+        .is_some_and(|(free, archive)| archive.ready.saturating_mul(16 << 20) > free)
+}
+
 /// The node that would take over, as far as can be told from here: the coordinator decides.
 ///
 /// # Errors
@@ -35,9 +42,15 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
             .as_ref()
             .is_some_and(|pg| pg.vitals.fit_to_serve(reserve))
     };
+    let full = view
+        .pg
+        .vitals
+        .wal_disk()
+        .is_some_and(|disk| disk.is_full(reserve));
     let best = standing
         .iter()
         .filter(|(report, _)| willing(report.node) && fit(report))
+        .filter(|(report, _)| !(full && is_filling_up(report)))
         .max_by_key(|(report, position)| (*position, std::cmp::Reverse(report.node)));
     let Some((report, position)) = best else {
         return Err("every other node is excluded from failover, low on disk space or unhealthy".to_owned());

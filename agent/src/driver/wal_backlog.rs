@@ -1,0 +1,132 @@
+//! Archives and removes WAL when the server cannot: on a full volume, and on a former primary.
+
+use super::node::{Node, ServerSide};
+use crate::postgres::{Backlog, PgError};
+use agent_core::pg::{ControlFile, Lsn};
+use agent_core::view::Server;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_MAX_AGE: Duration = Duration::from_secs(5);
+/// Applies if `disk_reserve_bytes` is lower: a promotion needs space for new segments.
+const MIN_RESERVE: u64 = 32 << 20;
+/// How long archiving may delay a rewind. The primary's commits may be waiting for this standby.
+const REWIND_DELAY: Duration = Duration::from_secs(15);
+
+/// Runs until `stop`.
+pub async fn run(node: Arc<Node>, stop: watch::Receiver<bool>) {
+    let Some(server) = &node.server else { return };
+    let mut failing = false;
+    while !*stop.borrow() {
+        let result = pass(&node, server).await;
+        if !failing && let Err(error) = &result {
+            tracing::warn!(%error, "could not clear the WAL backlog; retrying");
+        }
+        failing = result.is_err();
+        tokio::time::sleep(if failing { RETRY_INTERVAL } else { INTERVAL }).await;
+    }
+}
+
+async fn pass(node: &Node, server: &ServerSide) -> Result<(), PgError> {
+    let _turn = server.wal_backlog.lock().await;
+    if !is_managed(node) {
+        return Ok(());
+    }
+    let reserve = node
+        .consensus
+        .state()
+        .settings
+        .disk_reserve_bytes
+        .max(MIN_RESERVE);
+    let full = server
+        .vitals
+        .borrow()
+        .wal_disk()
+        .is_some_and(|disk| !disk.has_room(reserve));
+    let mut horizon = None;
+    if full {
+        let segments = server.instance.remove_archived_wal(members(node)).await?;
+        if segments > 0 {
+            tracing::warn!(segments, "removed archived WAL because the volume is nearly full");
+        }
+        horizon = server.instance.wal_horizon(members(node)).await?;
+    }
+    let backlog = backlog(node, horizon);
+    if full || (backlog.history.is_some() && !backlog.own_timelines.is_empty()) {
+        server.instance.archive_backlog(&backlog).await?;
+    }
+    Ok(())
+}
+
+/// Makes a last attempt to archive the backlog, which `pg_rewind` removes.
+pub(super) async fn archive_before_rewind(node: &Node, server: &ServerSide) {
+    // The operator's archive is the only one that depends on this node.
+    if node.archive.get().is_some() {
+        return;
+    }
+    let attempt = async {
+        let _turn = server.wal_backlog.lock().await;
+        server.instance.archive_backlog(&backlog(node, None)).await
+    };
+    let error = match tokio::time::timeout(REWIND_DELAY, attempt).await {
+        Ok(Ok(())) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "timed out".to_owned(),
+    };
+    tracing::warn!(
+        error,
+        "could not archive all WAL before the rewind; check the archive for a gap, and take a new backup"
+    );
+}
+
+/// Whether the data directory belongs to the cluster, and neither an operator nor a job is working on it.
+fn is_managed(node: &Node) -> bool {
+    let state = node.consensus.state();
+    let usable = node.observed.borrow().as_ref().is_some_and(|(_, pg)| {
+        !matches!(
+            pg.server,
+            Server::NoData | Server::Unusable { .. } | Server::Busy { .. }
+        ) && pg.strayed.is_none()
+            && state.system_id.is_some()
+            && pg.system_id() == state.system_id
+    });
+    let suspended = state.pause.is_some()
+        || state.restores.running.is_some()
+        || state.maintenance.contains(&node.id())
+        || state.fenced.contains_key(&node.id());
+    let desk = node.desk();
+    usable && !suspended && desk.job.is_none() && desk.restored.is_none() && !desk.memory.broken
+}
+
+/// The other members' control files, by slot name.
+fn members(node: &Node) -> BTreeMap<String, ControlFile> {
+    let state = node.consensus.state();
+    let peers = node.peers(node.clock.now(), REPORT_MAX_AGE);
+    let controls = peers.iter().filter_map(|report| {
+        let pg = report.pg.as_ref().filter(|pg| pg.strayed.is_none())?;
+        Some((state.slot_name(report.node), pg.control?))
+    });
+    controls.collect()
+}
+
+fn backlog(node: &Node, removable_before: Option<Lsn>) -> Backlog {
+    let state = node.consensus.state();
+    let peers = node.peers(node.clock.now(), REPORT_MAX_AGE);
+    let holder = peers.iter().find(|report| Some(report.node) == state.holder);
+    let history = holder.and_then(|report| match &report.pg.as_ref()?.server {
+        Server::Primary(primary) if primary.position.timeline == state.timeline => {
+            Some(primary.history.clone())
+        }
+        _ => None,
+    });
+    let own = state.history.iter().filter(|record| record.holder == node.id());
+    Backlog {
+        history,
+        own_timelines: own.map(|record| record.timeline).collect(),
+        removable_before,
+    }
+}

@@ -1,0 +1,92 @@
+//! Archiving and removing WAL without a server, and foreign timelines in an archive.
+
+use crate::bench::{Node, PATIENCE, conf, on_each_version};
+use agent::postgres::{Backlog, StopMode};
+use agent_core::pg::{Lsn, TimelineId};
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+
+async fn stop(node: &Node) {
+    node.pg.stop(StopMode::Immediate, PATIENCE).await.unwrap();
+    node.pg.wait_exit(PATIENCE).await.unwrap();
+}
+
+#[test]
+fn a_stopped_servers_wal_is_removed_only_when_archived_and_unneeded() {
+    on_each_version(|bench| async move {
+        let mut config = bench.config("n1");
+        let archive = config.data_dir.with_file_name("archive");
+        let command = format!("test -f %p && touch {}/%f", archive.display());
+        config
+            .parameters
+            .insert("archive_mode".to_owned(), "on".to_owned());
+        config.parameters.insert("archive_command".to_owned(), command);
+        let node = Node::open(config);
+        node.pg.initdb().await.unwrap();
+        node.pg.start(&conf(None)).await.unwrap();
+        node.until_standby(|_| true).await;
+        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        // More than wal_keep_size follows the slot's position.
+        for segment in 0..20 {
+            if segment == 2 {
+                node.pg.checkpoint().await.unwrap();
+                node.value("SELECT pg_create_physical_replication_slot('pgctl_n2', true)")
+                    .await;
+            }
+            node.value("SELECT pg_create_restore_point('x'), pg_switch_wal()")
+                .await;
+        }
+        node.pg.checkpoint().await.unwrap();
+        let slot: Lsn = node
+            .value("SELECT restart_lsn FROM pg_replication_slots")
+            .await
+            .parse()
+            .unwrap();
+        stop(&node).await;
+
+        assert_eq!(node.pg.wal_horizon(BTreeMap::new()).await.unwrap(), Some(slot));
+        let members = BTreeMap::from([("pgctl_n2".to_owned(), node.pg.control_file().unwrap().unwrap())]);
+        assert!(node.pg.wal_horizon(members).await.unwrap() > Some(slot));
+        let backlog = Backlog {
+            history: None,
+            own_timelines: vec![TimelineId(2)],
+            removable_before: Some(slot),
+        };
+        node.pg.archive_backlog(&backlog).await.unwrap_err();
+        assert_eq!(node.pg.remove_archived_wal(BTreeMap::new()).await.unwrap(), 0);
+
+        std::fs::create_dir(&archive).unwrap();
+        std::fs::set_permissions(&archive, std::fs::Permissions::from_mode(0o777)).unwrap();
+        node.pg.archive_backlog(&backlog).await.unwrap();
+        let removed = node.pg.remove_archived_wal(BTreeMap::new()).await.unwrap();
+        assert!(removed > 0);
+        assert_eq!(removed, std::fs::read_dir(&archive).unwrap().count());
+        node.pg.start(&conf(None)).await.unwrap();
+        node.until_standby(|_| true).await;
+    });
+}
+
+#[test]
+fn a_standby_ignores_a_foreign_timeline_in_the_archive_and_in_pg_wal() {
+    on_each_version(|bench| async move {
+        let primary = bench.primary("n1", 2).await;
+        let mut config = bench.config("n2");
+        let foreign = config.data_dir.with_file_name("00000003.history");
+        std::fs::write(&foreign, "1\t0/10\tx\n2\t0/20\ttrial restore\n").unwrap();
+        let command = format!("cp {} %p", foreign.with_file_name("%f").display());
+        config.parameters.insert("restore_command".to_owned(), command);
+        let node = Node::open(config);
+        node.pg
+            .base_backup(&primary.upstream("copy"), |_, _| {})
+            .await
+            .unwrap();
+        let following = conf(Some(primary.upstream("n2")));
+        node.pg.start(&following).await.unwrap();
+        node.until_streaming().await;
+
+        stop(&node).await;
+        std::fs::copy(&foreign, node.config.data_dir.join("pg_wal/00000003.history")).unwrap();
+        node.pg.start(&following).await.unwrap();
+        node.until_streaming().await;
+    });
+}
