@@ -69,6 +69,12 @@ fn main() -> ExitCode {
     if arguments.dump_config {
         return print(&loaded.dump());
     }
+    if let Some(postgres) = &loaded.config.postgres
+        && let Err(error) = agent::postgres::reject_empty_mount_point(&postgres.data_dir)
+    {
+        telemetry::complain(format!("pgctl-agent: {error}"));
+        return ExitCode::from(ConfigError::EXIT_CODE);
+    }
     if arguments.check_config {
         return check(&loaded);
     }

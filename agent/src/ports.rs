@@ -109,7 +109,7 @@ pub trait ServerHere: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why that cannot be.
-    fn copy_anew(&self) -> BoxFuture<'_, Result<(), String>>;
+    fn copy_anew(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>>;
     /// What a server of the cluster would refuse of these settings, or not let take effect, each in a sentence. An agent without a server
     /// asks one that has one.
     ///

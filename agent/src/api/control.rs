@@ -542,10 +542,14 @@ impl Control for ControlService {
         &self,
         request: Request<wire::CopyAnewRequest>,
     ) -> Result<Response<wire::Change>, Status> {
-        let wire::CopyAnewRequest { request, name } = request.into_inner();
+        let wire::CopyAnewRequest {
+            request,
+            name,
+            delete_old_data,
+        } = request.into_inner();
         request_id(request)?;
         own_server::check(self.consensus.as_ref(), &name, "reinitialize its data directory")?;
-        own_server::done("not-copied", &name, self.server.copy_anew().await)
+        own_server::done("not-copied", &name, self.server.copy_anew(delete_old_data).await)
     }
 
     async fn direct_site(

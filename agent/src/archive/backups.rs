@@ -448,6 +448,7 @@ impl Job {
             Endpoint::from_shared(format!("http://{holder}")).map_err(|error| error.to_string())?;
         let endpoint = endpoint
             .connect_timeout(Duration::from_secs(2))
+            .http2_keep_alive_interval(Duration::from_secs(10))
             .timeout(if checkpoint {
                 increments::CHECKPOINT_WITHIN
             } else {

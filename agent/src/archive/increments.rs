@@ -13,8 +13,8 @@ const SINCE_VERSION: u32 = 170_000;
 pub(super) const TRIES: u32 = 3;
 /// What a standby takes to replay the primary's checkpoint, as a rule.
 pub(super) const REPLAY: Duration = Duration::from_secs(1);
-/// A checkpoint writes everything that is dirty.
-pub(super) const CHECKPOINT_WITHIN: Duration = Duration::from_secs(600);
+/// A last resort. The primary reports a stalled checkpoint, and keepalives detect a lost primary.
+pub(super) const CHECKPOINT_WITHIN: Duration = Duration::from_secs(86_400);
 
 /// The backup before.
 pub(super) struct Base {

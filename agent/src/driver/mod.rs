@@ -22,6 +22,7 @@ mod peers;
 mod perform;
 mod promoting;
 pub mod publisher;
+mod reinit;
 pub mod reporter;
 mod restoring;
 mod retry_log;

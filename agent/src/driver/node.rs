@@ -154,6 +154,7 @@ pub(super) struct Desk {
     pub copied_because: Vec<Reason>,
     /// How the data came here, until it was seen to follow.
     pub came_by: Option<Rung>,
+    pub reinit: super::reinit::Reinit,
     /// The long job that is at work on the data directory.
     pub job: Option<String>,
     /// The epoch for whose promotion the operator's programs were told.
@@ -252,6 +253,7 @@ impl Node {
                 backup: None,
                 copied_because: Vec::new(),
                 came_by: None,
+                reinit: Default::default(),
                 job: None,
                 promoted: None,
                 history_archived: None,

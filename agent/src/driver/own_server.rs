@@ -3,6 +3,7 @@
 
 use super::node::Node;
 use super::peers::{Peers, envelope, within};
+use super::reinit::{Request, check_volumes};
 use crate::ports::ServerHere;
 use crate::postgres::Instance;
 use agent_core::cluster::{OtherSite, ServerSettings};
@@ -17,6 +18,8 @@ use std::time::Duration;
 const TRIAL: Duration = Duration::from_secs(20);
 /// How long a node may take to probe another site.
 const PROBE: Duration = Duration::from_secs(6);
+/// How long a reinitialization request waits for the space check. The node loop repeats it without a time limit.
+const SPACE_CHECK: Duration = Duration::from_secs(5);
 
 /// The server beside this agent.
 pub struct DriverServer {
@@ -128,16 +131,27 @@ impl ServerHere for DriverServer {
         })
     }
 
-    fn copy_anew(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn copy_anew(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let node = &self.node;
-            node.server.as_ref().ok_or("a witness has no server")?;
+            let server = node.server.as_ref().ok_or("a witness has no server")?;
             self.standby_in_hand()?;
             if node.consensus.state().holder.is_none() {
                 return Err("there is no primary to copy from yet".to_owned());
             }
+            let epoch = node.consensus.state().epoch;
+            let check = check_volumes(&server.instance, delete_old_data);
+            if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK, check).await {
+                return Err(error.to_string());
+            }
+            self.standby_in_hand()?;
             tracing::info!("reinitializing the standby at an operator's request");
-            node.desk().memory.copy_ordered = true;
+            let mut desk = node.desk();
+            desk.reinit.request = Some(Request {
+                epoch,
+                delete_old_data,
+            });
+            desk.memory.copy_ordered = true;
             node.look_now.notify_one();
             Ok(())
         })

@@ -3,6 +3,7 @@
 use super::copying;
 use super::node::{Desk, Errand, Node, ServerSide, server_conf};
 use super::promoting::{open_gate, promote};
+use super::reinit::{ReinitError, set_data_aside};
 use super::restoring;
 use super::retry_log::{Failures, warn_if};
 use super::starting::start;
@@ -46,6 +47,8 @@ pub(super) enum PerformError {
     KernelLease(#[from] KernelRefusal),
     #[error("{0}")]
     Restore(String),
+    #[error(transparent)]
+    Reinit(#[from] ReinitError),
 }
 
 /// Carries it out. Long ones go on beside the loop.
@@ -283,38 +286,6 @@ fn rewind_was_of_no_use(desk: &mut Desk, epoch: Epoch) {
     if before + 1 >= REWINDS {
         desk.memory.rewind_failed = Some(epoch);
     }
-}
-
-/// A copy that cannot be made is no reason to give up the data that is here: the source is asked first.
-async fn set_data_aside(
-    node: &Arc<Node>,
-    server: &ServerSide,
-    why: &str,
-    source: &Upstream,
-) -> Result<(), PerformError> {
-    server.instance.check_source(source).await?;
-    if server.instance.postmaster().borrow().is_some() {
-        stop(server).await?;
-    }
-    let mut hands = server.hands.lock().await;
-    let path = server.instance.set_data_aside(why)?;
-    hands.conf = None;
-    node.desk().memory.copy_ordered = false;
-    tracing::warn!(why, path = %path.display(), "the data directory was set aside");
-    note(
-        node,
-        "data-set-aside",
-        format!("{why}: the old data directory is {}", path.display()),
-    );
-    {
-        let mut desk = node.desk();
-        if let Some(rung) = desk.came_by.take() {
-            // What came by it could not follow.
-            desk.memory.failed_rungs.insert(rung);
-        }
-    }
-    node.mark(None, false).await?;
-    Ok(())
 }
 
 async fn configure(

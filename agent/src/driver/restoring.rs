@@ -173,10 +173,7 @@ pub(super) async fn restore(
         let act = RestoreAct::Trouble {
             id,
             round,
-            why: format!(
-                "could not read file \"{}\": {error}",
-                node.consensus.state().name_of(node.id())
-            ),
+            why: format!("node \"{}\": {error}", node.consensus.state().name_of(node.id())),
         };
         let command = Command::Restore {
             request: None,
@@ -207,6 +204,7 @@ async fn try_restore(
         .system_id
         .ok_or_else(|| missing("the cluster's system identifier"))?;
     let major = server.instance.version_num() / 10_000;
+    server.instance.check_movable()?;
     let mut hands = server.hands.lock().await;
     hands.conf = None;
     server.instance.stop(StopMode::Immediate, STOP).await?;

@@ -1,9 +1,13 @@
 //! Putting data out of the way without losing it.
 
+use super::tablespaces::{aside_folder, spaces};
 use super::wal_place::wal_elsewhere;
 use super::{Instance, PgError, durable_file, rewind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The file in the state directory that names an old data directory until it is completely deleted.
+const DELETING: &str = "delete.unfinished";
 
 impl Instance {
     /// Renames the data directory to `<data_dir>.diverged-<UTC time>`, and what it has in tablespaces likewise, leaves a note in it that says `why`, and returns
@@ -18,6 +22,7 @@ impl Instance {
                 .config()
                 .beside(&format!(".diverged-{}", utc_stamp(crate::wall_time::now()))),
         );
+        self.save_node_files(self.data_dir())?;
         self.move_aside(&place)?;
         let note = place.join("pgctl-set-aside.txt");
         let why = format!(
@@ -30,6 +35,43 @@ impl Instance {
         rewind::forget_unfinished(&self.config().state_dir)?;
         self.data_dir_replaced();
         Ok(place)
+    }
+
+    /// Marks a directory returned by [`Instance::set_data_aside`] for [`Instance::finish_deletion`].
+    ///
+    /// # Errors
+    /// If the marker cannot be written.
+    pub fn schedule_deletion(&self, aside: &Path) -> Result<(), PgError> {
+        durable_file::write_private(
+            &self.config().state_dir.join(DELETING),
+            &aside.display().to_string(),
+        )
+    }
+
+    /// Deletes the marked directory, if any, and its tablespaces. The next copy resumes an interrupted deletion.
+    ///
+    /// # Errors
+    /// If a file cannot be removed.
+    pub fn finish_deletion(&self) -> Result<(), PgError> {
+        let marker = self.config().state_dir.join(DELETING);
+        let aside = match std::fs::read_to_string(&marker) {
+            Ok(text) => PathBuf::from(text),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(PgError::file("read", &marker)(error)),
+        };
+        // A partially written marker must not select another directory.
+        if let Some(ending) = self
+            .ending_of(&aside)
+            .filter(|ending| ending.starts_with(".diverged-"))
+        {
+            for space in spaces(&aside)? {
+                if let Some(directory) = aside_folder(&space.location, self.major(), &ending)? {
+                    remove_tree(&directory)?;
+                }
+            }
+            remove_tree(&aside)?;
+        }
+        durable_file::remove(&marker)
     }
 }
 
@@ -51,9 +93,11 @@ impl Instance {
         let data_dir = &self.config().data_dir;
         self.finish_setting_aside()?;
         if aside.exists() {
+            self.save_node_files(aside)?;
             self.remove_restored_tablespaces(Some(aside))?;
             remove_tree(data_dir)?;
         } else if data_dir.exists() {
+            self.save_node_files(data_dir)?;
             self.move_aside(aside)?;
         }
         durable_file::sync_parent(data_dir)?;
@@ -95,6 +139,7 @@ impl Instance {
             std::fs::rename(aside, data_dir).map_err(PgError::file("rename", aside))?;
             durable_file::sync_parent(data_dir)?;
         }
+        self.discard_saved_node_files()?;
         self.data_dir_replaced();
         Ok(())
     }

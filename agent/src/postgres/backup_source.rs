@@ -11,8 +11,6 @@ use std::path::Path;
 use std::time::Duration;
 
 const SQL_WITHIN: Duration = Duration::from_secs(5);
-/// A checkpoint writes everything that is dirty.
-const CHECKPOINT_WITHIN: Duration = Duration::from_secs(600);
 /// Gives a program the disk only when nobody else wants it.
 const IONICE: &str = "/usr/bin/ionice";
 /// The first version that sends all of its archives in one stream.
@@ -87,14 +85,6 @@ impl Instance {
         Ok(Box::new(BaseBackupStream::begin(wanted, session)))
     }
 
-    async fn make_checkpoint(&self) -> Result<(), PgError> {
-        let session = self.session(&[], CHECKPOINT_WITHIN).await?;
-        session
-            .execute("perform a checkpoint", "CHECKPOINT", CHECKPOINT_WITHIN)
-            .await?;
-        Ok(())
-    }
-
     async fn close_segment(&self) -> Result<Lsn, PgError> {
         let doing = "switch to a new WAL segment";
         let session = self.session(&[], SQL_WITHIN).await?;
@@ -128,7 +118,11 @@ impl BackupSource for Instance {
     }
 
     fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move { self.make_checkpoint().await.map_err(|error| error.to_string()) })
+        Box::pin(async move {
+            Instance::checkpoint(self)
+                .await
+                .map_err(|error| error.to_string())
+        })
     }
 
     fn history_of(&self, timeline: TimelineId) -> Option<TimelineHistory> {

@@ -60,6 +60,7 @@ impl Instance {
         if from.outside {
             self.complete_configuration(&place)?;
         }
+        self.restore_node_files(&place)?;
         self.finish(&place)
     }
 

@@ -93,8 +93,12 @@ impl Instance {
             }
             tokio::time::sleep(POLL).await;
         }
-        self.run(control("stop").arg("--wait").arg("--mode=fast"), |_| false)
-            .await?;
+        // By default, pg_ctl fails after 60 s, even while the shutdown checkpoint is making progress.
+        let stop = control("stop")
+            .arg("--wait")
+            .arg("--mode=fast")
+            .arg("--timeout=604800");
+        self.run(stop, |_| false).await?;
         self.end_copying().await
     }
 

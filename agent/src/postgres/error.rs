@@ -114,6 +114,16 @@ pub enum PgError {
     /// The data directory has no history in common with the server that it is to follow.
     #[error("data directory \"{path}\" has no timeline in common with its source and must be reinitialized")]
     Unrelated { path: PathBuf },
+    /// A new copy does not fit next to the old data.
+    #[error(
+        "not enough space in \"{path}\" to reinitialize the node: about {needed} needed, {free} available; \
+         free disk space, or run \"pgctl reinit\" with --delete-old-data"
+    )]
+    NoSpaceForCopy {
+        path: PathBuf,
+        needed: String,
+        free: String,
+    },
     /// Another job is at work on the data directory.
     #[error("could not {doing}: {job} is in progress on this data directory; wait for it to finish")]
     Busy { doing: &'static str, job: String },

@@ -75,6 +75,7 @@ impl Instance {
     pub(super) fn unfinished_place(&self) -> Result<PathBuf, PgError> {
         let place = self.config().beside(UNFINISHED);
         self.finish_setting_aside()?;
+        self.finish_deletion()?;
         self.remove_unfinished_tablespaces(&place)?;
         match std::fs::remove_dir_all(&place) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -107,6 +108,6 @@ impl Instance {
         // Whatever was half changed under this name is gone.
         rewind::forget_unfinished(&self.config().state_dir)?;
         self.data_dir_replaced();
-        Ok(())
+        self.discard_saved_node_files()
     }
 }

@@ -28,12 +28,14 @@
 //! | `schema_server`, `scratch` | what schema changes need: sessions, the schema as SQL, an empty server to try them on |
 //! | `pg_upgrade`, `copy_at` | another major version's data directory out of this one |
 //! | `wal_backlog`, `wal_cleanup` | archiving and removing WAL when the server cannot |
+//! | `node_files`, `volumes` | files that survive a rewind or a new copy; mount point and free space checks |
 //! | `wal_place` | `pg_wal` on a disk of its own |
 //! | `tablespaces` | what lies outside of the data directory goes with it |
 //! | `program`, `initdb`, `base_backup`, `rewind`, `fork_point`, `aside` | making, copying and mending data directories |
 //!
 //! *Invariant:* a server is only ever started as a standby; [`Instance::promote`] is the one way to a primary.
 //! *Invariant:* nothing here deletes data that a server has written: what is in the way is renamed and named.
+//! The exception is an explicit `pgctl reinit --delete-old-data`.
 //! *Invariant:* no wall clock decides anything; every wait has a deadline on the client's side.
 
 mod account;
@@ -78,6 +80,7 @@ mod look;
 mod member_timeout;
 mod merged_archive;
 mod newer_programs;
+mod node_files;
 mod observe;
 mod operators;
 mod outside_slots;
@@ -110,6 +113,7 @@ mod tablespaces;
 mod target;
 mod wal_backlog;
 mod wal_cleanup;
+mod volumes;
 mod wal_files;
 mod wal_place;
 mod walsender;
@@ -131,4 +135,5 @@ pub use roles::role_for_upgrades;
 pub use session::Session;
 pub use slots::{SLOT_PREFIX, UPGRADE_SLOTS};
 pub use wal_backlog::Backlog;
+pub use volumes::reject_empty_mount_point;
 pub use wal_place::{noted_wal_place, wal_elsewhere};

@@ -59,6 +59,7 @@ impl Instance {
             }
             instance.own_all(&place)?;
             instance.own_tablespaces(&place)?;
+            instance.restore_node_files(&place)?;
             // What is in it goes to disk when the server starts: it finds that it was not shut down.
             instance.finish(&place)
         });

@@ -12,24 +12,17 @@ use super::{Instance, PgError, RewindReport, ServerConf, StopMode, durable_file,
 use agent_core::pg::{ControlState, Lsn, Position, TimelineHistory, TimelineId};
 use agent_core::view::Upstream;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const DOING: &str = "rewind the data directory";
 const SQL_WITHIN: Duration = Duration::from_secs(5);
-/// How long crash recovery may take before a rewind.
-const RECOVERY_WITHIN: Duration = Duration::from_secs(3600);
+/// How long crash recovery may write nothing. It can spend a long time reading pages into shared buffers.
+const RECOVERY_STALL: Duration = Duration::from_secs(3600);
 const POLL: Duration = Duration::from_millis(20);
 /// The mark of a rewind that has begun to change files, in the agent's directory.
 const MARK: &str = "rewind.unfinished";
 /// What `pg_rewind` says just before it changes the first file.
 const FIRST_CHANGE: &str = "need to copy";
-/// The files that are a node's own; `pg_rewind` would bring the source's.
-const OWN_FILES: [&str; 4] = [
-    "postgresql.conf",
-    "postgresql.auto.conf",
-    "pg_hba.conf",
-    "pg_ident.conf",
-];
 
 impl Instance {
     /// Makes this stopped data directory able to follow the server at `from`: copies the WAL beyond the fork to
@@ -100,13 +93,7 @@ impl Instance {
 
     async fn run_rewind(&self, from: &Upstream) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
-        let own_files: Vec<(PathBuf, String)> = OWN_FILES
-            .iter()
-            .filter_map(|name| {
-                let path = data_dir.join(name);
-                Some((path.clone(), std::fs::read_to_string(path).ok()?))
-            })
-            .collect();
+        self.save_node_files(data_dir)?;
         let credentials = self.credentials();
         // It writes files, and may fail: nothing has been changed yet.
         let source = self.source(from, &credentials.rewind_user, Some(&self.database()))?;
@@ -134,19 +121,18 @@ impl Instance {
                 return Err(error);
             }
             durable_file::remove(&mark)?;
+            self.discard_saved_node_files()?;
             // What it says of its source is in the words of that server's locale: the source itself tells whether it was at fault.
             return Err(match self.open_source(from).await {
                 Ok(_) => error,
                 Err(unreachable) => unreachable,
             });
         }
-        for (path, content) in own_files {
-            durable_file::replace(&path, &content, self.account(), 0o600)?;
-        }
+        self.restore_node_files(data_dir)?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", self.account(), 0o600)?;
         durable_file::remove(&mark)?;
         self.data_dir_replaced();
-        Ok(())
+        self.discard_saved_node_files()
     }
 
     /// Whether `pg_rewind` may fetch WAL that this server has recycled already. It reads the command from the stopped
@@ -178,18 +164,22 @@ impl Instance {
             ..conf
         });
         self.start(&conf).await?;
-        let begun = Instant::now();
-        let recovered = loop {
-            match self.tail_position().await {
-                Ok(_) => break Ok(()),
-                Err(_) if self.process().pid().is_none() => {
+        let recovery = async {
+            while self.tail_position().await.is_err() {
+                if self.process().pid().is_none() {
                     let (said, log) = self.log_tail();
                     return Err(PgError::StartFailed { said, log });
                 }
-                Err(error) if begun.elapsed() > RECOVERY_WITHIN => break Err(error),
-                Err(_) => tokio::time::sleep(POLL).await,
+                tokio::time::sleep(POLL).await;
             }
+            Ok(())
         };
+        let recovered = self
+            .while_writing("complete crash recovery", RECOVERY_STALL, Box::pin(recovery))
+            .await;
+        if matches!(recovered, Err(PgError::StartFailed { .. })) {
+            return recovered;
+        }
         self.stop(StopMode::Fast, SQL_WITHIN * 12).await?;
         self.wait_exit(SQL_WITHIN * 12).await?;
         recovered

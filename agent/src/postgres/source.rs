@@ -1,13 +1,14 @@
 //! The server that a data directory is rewound or copied from.
 
 use super::session::Session;
-use super::{Instance, PgError, look};
+use super::{Instance, PgError, look, sql_literal};
 use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use agent_core::view::Upstream;
 use std::time::{Duration, Instant};
 
 const SQL_WITHIN: Duration = Duration::from_secs(5);
-/// How long the source's first checkpoint after its promotion may take.
+/// How long one attempt waits for the source's first checkpoint after its promotion. The checkpoint continues
+/// afterward, and the rewind is retried without limit.
 const CHECKPOINT_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -27,6 +28,48 @@ impl Instance {
             Some(control) => self.check_system(&session, from, control.file.system_id).await,
             None => Ok(()),
         }
+    }
+
+    /// Whether `from` is a primary on `timeline`, and a standby connected to one of `slots` confirms, within a few
+    /// seconds, all WAL that the primary has flushed so far.
+    ///
+    /// # Errors
+    /// If the source cannot be queried.
+    pub async fn source_is_replicated(
+        &self,
+        from: &Upstream,
+        timeline: TimelineId,
+        slots: &[String],
+    ) -> Result<bool, PgError> {
+        let doing = "check the standbys of the source server";
+        let session = self.open_source(from).await?;
+        let sql = "SELECT pg_current_wal_flush_lsn(), pg_walfile_name(pg_current_wal_flush_lsn()) \
+                   WHERE NOT pg_is_in_recovery()";
+        let rows = session.rows(doing, sql, SQL_WITHIN).await?;
+        let Some([Some(flushed), Some(segment)]) = rows.first().map(Vec::as_slice) else {
+            return Ok(false);
+        };
+        if slots.is_empty() || look::timeline_of_walfile(segment) != Some(timeline) {
+            return Ok(false);
+        }
+        let sql = format!(
+            "SELECT slot_name FROM pg_replication_slots WHERE active AND restart_lsn >= {}",
+            sql_literal(flushed)
+        );
+        let begun = Instant::now();
+        while begun.elapsed() < SQL_WITHIN {
+            let confirmed = session.rows(doing, &sql, SQL_WITHIN).await?;
+            if confirmed
+                .iter()
+                .flatten()
+                .flatten()
+                .any(|slot| slots.contains(slot))
+            {
+                return Ok(true);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(false)
     }
 
     /// Connects to the source and waits until its control file is on the timeline that it writes.

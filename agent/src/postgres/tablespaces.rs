@@ -64,7 +64,7 @@ pub(super) fn server_folder(location: &Path, major: u32) -> Result<Option<PathBu
 }
 
 /// The folder in `location` that was set aside with `ending`.
-fn aside_folder(location: &Path, major: u32, ending: &str) -> Result<Option<PathBuf>, PgError> {
+pub(super) fn aside_folder(location: &Path, major: u32, ending: &str) -> Result<Option<PathBuf>, PgError> {
     let entries = match fs::read_dir(location) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -278,7 +278,7 @@ impl Instance {
     }
 
     /// What was added to the data directory's name.
-    fn ending_of(&self, aside: &Path) -> Option<String> {
+    pub(super) fn ending_of(&self, aside: &Path) -> Option<String> {
         let own = self.config().data_dir.file_name()?.to_str()?;
         let ending = aside.file_name()?.to_str()?.strip_prefix(own)?;
         (!ending.is_empty()).then(|| ending.to_owned())

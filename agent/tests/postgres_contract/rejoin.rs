@@ -31,6 +31,8 @@ async fn comes_back(old: &Node, new: &Node) {
     );
     let segments = std::fs::read_dir(&kept).unwrap().flatten();
     assert!(segments.filter(|entry| entry.file_name().len() == 24).count() >= 1);
+    let key = old.config.data_dir.join("server.key");
+    assert_eq!(std::fs::read_to_string(key).unwrap(), "n1");
     let text = std::fs::read_to_string(old.config.data_dir.join("postgresql.conf")).unwrap();
     assert!(
         text.contains("# the operator's own line of n1"),
@@ -56,6 +58,8 @@ async fn comes_back(old: &Node, new: &Node) {
 }
 
 fn mark_as_own(node: &Node) {
+    let key = node.config.data_dir.join("server.key");
+    std::fs::write(key, &node.config.node_name).unwrap();
     let path = node.config.data_dir.join("postgresql.conf");
     let content = std::fs::read_to_string(&path).unwrap();
     std::fs::write(
@@ -175,5 +179,35 @@ fn a_half_changed_data_directory_is_never_started() {
         assert!(!node.pg.half_rewound());
         node.pg.initdb().await.unwrap();
         assert_eq!(node.pg.observe().await.server, Server::Down);
+    });
+}
+
+#[test]
+fn node_files_survive_an_interrupted_reinit_that_deletes_the_old_data() {
+    on_each_version(|bench| async move {
+        let primary = bench.primary("n1", 2).await;
+        let standby = bench.standby_of(&primary, "n2").await;
+        let source = primary.upstream("n2");
+        mark_as_own(&standby);
+        standby.pg.check_space_for_copy().unwrap();
+        standby.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+        standby.pg.wait_exit(PATIENCE).await.unwrap();
+
+        // A slot without a connected standby is no evidence of a second copy.
+        let create = "SELECT pg_create_physical_replication_slot('idle', true)";
+        primary.pg.run_sql(create).await.unwrap();
+        let slots = ["idle".to_owned()];
+        let replicated = standby.pg.source_is_replicated(&source, TimelineId(2), &slots);
+        assert!(!replicated.await.unwrap());
+
+        let aside = standby.pg.set_data_aside("a test").unwrap();
+        standby.pg.schedule_deletion(&aside).unwrap();
+        let restarted = Node::open(standby.config.clone());
+        restarted.pg.base_backup(&source, |_, _| {}).await.unwrap();
+        assert!(!aside.exists());
+        let key = standby.config.data_dir.join("server.key");
+        assert_eq!(std::fs::read_to_string(key).unwrap(), "n2");
+        restarted.pg.start(&conf(Some(source))).await.unwrap();
+        restarted.until_streaming().await;
     });
 }

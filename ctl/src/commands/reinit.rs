@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 const ANSWER: Duration = Duration::from_secs(15);
 const LOOK: Duration = Duration::from_millis(500);
-/// How long the node may take to begin.
+/// How long the node may take to begin. The shutdown and the copy have no time limit.
 const BEGUN_WITHIN: Duration = Duration::from_secs(120);
 
-/// Reinitialize a standby; its old data directory is moved aside, not deleted
+/// Reinitialize a standby; by default, its old data directory is kept
 ///
 /// Agents repair standbys automatically and reinitialize them only as a last resort. Use this command when you know
 /// that the data is damaged, for example after a disk fault.
@@ -26,6 +26,9 @@ pub struct Args {
     /// Standby to reinitialize
     #[arg(value_name = "NODE")]
     node: String,
+    /// Delete the old data before the copy; refused unless the primary and another standby have all of its commits
+    #[arg(long)]
+    delete_old_data: bool,
     /// Do not wait for the standby to resume streaming
     #[arg(long)]
     no_wait: bool,
@@ -41,14 +44,16 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         .first()
         .map(|member| member.peer.clone())
         .unwrap_or_default();
-    confirm(
-        &format!("Reinitialize {name} and move its old data directory aside?"),
-        args.yes,
-    )?;
+    let action = match args.delete_old_data {
+        true => "permanently delete its old data directory",
+        false => "move its old data directory aside",
+    };
+    confirm(&format!("Reinitialize {name} and {action}?"), args.yes)?;
     let next_event = events(frame, 0).await?.back().map_or(0, |event| event.number + 1);
     let request = CopyAnewRequest {
         request: Session::request_id(),
         name: name.clone(),
+        delete_old_data: args.delete_old_data,
     };
     let own = frame.session.only_with(peer, ANSWER);
     let asked = async |mut client: Client| client.copy_anew(request.clone()).await;
@@ -60,16 +65,35 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     }
     let began = Instant::now();
     let mut meter = Meter::of(name);
-    let mut set_aside = false;
+    let (mut started, mut set_aside) = (false, false);
+    let mut last_active = began;
     loop {
         tokio::time::sleep(LOOK).await;
         if !set_aside {
-            let mine = format!("{name}: ");
-            let told = events(frame, next_event).await.unwrap_or_default();
-            set_aside = told
-                .iter()
-                .any(|event| event.kind == "data-set-aside" && event.text.starts_with(&mine));
-            if !set_aside && began.elapsed() > BEGUN_WITHIN {
+            let prefix = format!("{name}: ");
+            for event in events(frame, next_event).await.unwrap_or_default() {
+                match (event.kind.as_str(), event.text.strip_prefix(&prefix)) {
+                    ("reinit-started", Some(_)) => started = true,
+                    ("data-set-aside", Some(_)) => set_aside = true,
+                    ("reinit-failed", Some(why)) => {
+                        return Err(Failure::Refused {
+                            id: "not-copied".to_owned(),
+                            message: format!("node \"{name}\": {why}"),
+                            next: "Check the node with \"pgctl list\".".to_owned(),
+                        });
+                    }
+                    _ => {}
+                }
+            }
+            // A standby that streams again has lost the request, for example in an agent restart.
+            if started
+                && state_of(frame, name)
+                    .await
+                    .is_some_and(|state| state != "streaming")
+            {
+                last_active = Instant::now();
+            }
+            if !set_aside && last_active.elapsed() > BEGUN_WITHIN {
                 return Err(Failure::Refused {
                     id: "not-begun".to_owned(),
                     message: format!(
@@ -81,11 +105,9 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             }
             continue;
         }
-        let Ok(cluster) = frame.session.cluster().await else {
+        let Some(state) = state_of(frame, name).await else {
             continue;
         };
-        let state = cluster.members.iter().find(|member| member.name == *name);
-        let state = state.map(|member| member.state.clone()).unwrap_or_default();
         if state == "streaming" {
             drop(meter);
             return output::line(format!(
@@ -95,4 +117,10 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         }
         meter.tell(state);
     }
+}
+
+async fn state_of(frame: &Frame, name: &str) -> Option<String> {
+    let cluster = frame.session.cluster().await.ok()?;
+    let member = cluster.members.into_iter().find(|member| member.name == name)?;
+    Some(member.state)
 }

@@ -148,7 +148,7 @@ impl ServerHere for FakeServer {
     fn reload(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
-    fn copy_anew(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn copy_anew(&self, _delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Err("it is the primary".to_owned()) })
     }
     fn refuses(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>> {

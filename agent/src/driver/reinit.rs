@@ -1,0 +1,194 @@
+//! Moves a standby's data directory aside, or deletes it, so that the node can be reinitialized.
+//!
+//! Every check runs before the server stops: a standby that cannot be replaced keeps serving.
+
+use super::node::{Node, ServerSide};
+use super::perform::{PerformError, note, stop};
+use crate::postgres::{Instance, PgError};
+use agent_core::ids::Epoch;
+use agent_core::time::MonoTime;
+use agent_core::view::Upstream;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a failed space check is reused by automatic retries, because the check measures every file.
+const RECHECK: Duration = Duration::from_secs(10);
+
+/// Reinitialization state. An agent restart discards it.
+#[derive(Debug, Default)]
+pub(super) struct Reinit {
+    pub request: Option<Request>,
+    no_space: Option<(MonoTime, String)>,
+}
+
+/// An operator's request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Request {
+    /// The permission to delete ends with this epoch.
+    pub epoch: Epoch,
+    pub delete_old_data: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReinitError {
+    #[error("{0}")]
+    NoSpace(String),
+    #[error("cannot reinitialize the node while the primary is changing")]
+    PrimaryChanging,
+    #[error(
+        "cannot delete the data directory: it may contain commits that the primary lacks; free disk space \
+         instead, or move the directory to another volume"
+    )]
+    Diverged,
+    #[error(
+        "cannot delete the data directory: no other standby has confirmed all WAL of a writable primary; \
+         wait for one to catch up, or free disk space instead"
+    )]
+    NotReplicated,
+}
+
+async fn blocking(instance: &Instance, work: fn(&Instance) -> Result<(), PgError>) -> Result<(), PgError> {
+    let instance = instance.clone();
+    let done = tokio::task::spawn_blocking(move || work(&instance)).await;
+    done.map_err(|error| PgError::Process {
+        action: "prepare the reinitialization".to_owned(),
+        source: std::io::Error::other(error),
+    })?
+}
+
+/// Checks that the volumes allow a new copy.
+pub(super) async fn check_volumes(instance: &Instance, delete_old_data: bool) -> Result<(), PgError> {
+    blocking(instance, Instance::check_movable).await?;
+    if !delete_old_data {
+        blocking(instance, Instance::check_space_for_copy).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn set_data_aside(
+    node: &Arc<Node>,
+    server: &ServerSide,
+    why: &str,
+    source: &Upstream,
+) -> Result<(), PerformError> {
+    let epoch = node.consensus.state().epoch;
+    server.instance.check_source(source).await?;
+    let (request, no_space) = {
+        let mut desk = node.desk();
+        let request = desk.reinit.request.take();
+        (
+            request.filter(|_| desk.memory.copy_ordered),
+            desk.reinit.no_space.clone(),
+        )
+    };
+    if let (None, Some((at, message))) = (request, no_space)
+        && node.clock.now().since(at) < RECHECK
+    {
+        return Err(ReinitError::NoSpace(message).into());
+    }
+    let result = replace(node, server, why, source, epoch, request).await;
+    if let Err(error) = &result {
+        if matches!(error, PerformError::Postgres(PgError::NoSpaceForCopy { .. })) {
+            node.desk().reinit.no_space = Some((node.clock.now(), error.to_string()));
+        }
+        if request.is_some() {
+            // A pending request would keep the standby from starting and from following a new primary.
+            node.desk().memory.copy_ordered = false;
+            note(node, "reinit-failed", error.to_string());
+        }
+    }
+    result
+}
+
+async fn replace(
+    node: &Arc<Node>,
+    server: &ServerSide,
+    why: &str,
+    source: &Upstream,
+    epoch: Epoch,
+    request: Option<Request>,
+) -> Result<(), PerformError> {
+    let delete = request.is_some_and(|request| request.delete_old_data && request.epoch == epoch);
+    check_volumes(&server.instance, delete).await?;
+    if delete {
+        check_redundant(node, server, source).await?;
+    }
+    check_epoch(node, epoch)?;
+    if request.is_some() {
+        note(node, "reinit-started", why.to_owned());
+    }
+    if server.instance.postmaster().borrow().is_some() {
+        stop(server).await?;
+    }
+    if delete {
+        // This check is the decisive one. The stopped server acknowledges no more commits, and two standbys that are
+        // reinitialized concurrently cannot count on each other.
+        check_redundant(node, server, source).await?;
+    }
+    let mut hands = server.hands.lock().await;
+    check_epoch(node, epoch)?;
+    let path = server.instance.set_data_aside(why)?;
+    hands.conf = None;
+    {
+        let mut desk = node.desk();
+        desk.memory.copy_ordered = false;
+        if let Some(rung) = desk.came_by.take() {
+            // The copy from this source could not follow the primary.
+            desk.memory.failed_rungs.insert(rung);
+        }
+    }
+    tracing::warn!(why, path = %path.display(), delete, "the data directory was set aside");
+    let suffix = if delete { " and is being deleted" } else { "" };
+    note(
+        node,
+        "data-set-aside",
+        format!("{why}: the old data directory is {}{suffix}", path.display()),
+    );
+    node.mark(None, false).await?;
+    drop(hands);
+    if delete {
+        server.instance.schedule_deletion(&path)?;
+        blocking(&server.instance, Instance::finish_deletion).await?;
+    }
+    Ok(())
+}
+
+/// The checks and the shutdown can be slow, and a failover that began meanwhile may depend on this node's data.
+fn check_epoch(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
+    if node.has_pledged_to_stay_cut() || node.consensus.state().epoch != epoch {
+        return Err(ReinitError::PrimaryChanging);
+    }
+    Ok(())
+}
+
+/// Checks that the primary and another standby both have every commit of this node.
+async fn check_redundant(node: &Node, server: &ServerSide, source: &Upstream) -> Result<(), PerformError> {
+    let state = node.consensus.state();
+    let never_promoted = node
+        .observed
+        .borrow()
+        .as_ref()
+        .is_some_and(|(_, pg)| pg.strayed.is_none());
+    let follows = {
+        let desk = node.desk();
+        desk.memory.lineage == Some(state.epoch) && desk.memory.diverged != Some(state.epoch)
+    };
+    // A rewind saves the diverged WAL before it changes any file.
+    let expendable = (follows && never_promoted) || server.instance.half_rewound();
+    if !expendable {
+        return Err(ReinitError::Diverged.into());
+    }
+    let slots: Vec<String> = state
+        .data_members()
+        .filter(|(id, _)| *id != node.id())
+        .map(|(id, _)| state.slot_name(id))
+        .collect();
+    if !server
+        .instance
+        .source_is_replicated(source, state.timeline, &slots)
+        .await?
+    {
+        return Err(ReinitError::NotReplicated.into());
+    }
+    Ok(())
+}
