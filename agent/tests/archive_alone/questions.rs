@@ -83,7 +83,7 @@ fn what_was_archived_ahead_counts_only_while_the_file_is_the_same() {
     place.write(2, &content(2, 9));
     let said = place.push(2);
     assert!(
-        said.contains("other content"),
+        said.contains("different content"),
         "an old answer for a new file: {said}"
     );
     place.write(2, &content(2, 0));
@@ -210,7 +210,7 @@ fn nothing_beyond_the_point_where_a_timeline_was_left_is_archived_as_its_wal_or_
     }
     wait_for("the old part of the line is archived", || place.push(4) == "ok\n");
     let early = place.push(6);
-    assert!(early.contains("not known yet"), "{early}");
+    assert!(early.contains("later timeline is reserved"), "{early}");
     std::fs::write(place.wal().join("00000002.history"), text).expect("written");
     std::fs::write(place.wal().join("archive_status/00000002.history.ready"), "").expect("written");
     let history = place.ask("push pg_wal/00000002.history");
@@ -223,10 +223,8 @@ fn nothing_beyond_the_point_where_a_timeline_was_left_is_archived_as_its_wal_or_
     assert_eq!(place.ask(&format!("get {}", name(6))), b"absent\n");
 }
 
-#[test]
-fn a_server_that_shuts_down_is_not_kept_waiting_by_a_store_that_says_nothing() {
-    let (_folder, place) = place();
-    // It takes every connection and never says a word.
+/// A repository whose store accepts connections and never responds.
+fn unresponsive_store() -> (TcpListener, RepositoryConfig) {
     let hung = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
     let mut far = RepositoryConfig::directory("far", "/");
     far.path = None;
@@ -238,11 +236,42 @@ fn a_server_that_shuts_down_is_not_kept_waiting_by_a_store_that_says_nothing() {
         access_key_id: Some("test".to_owned()),
         secret_access_key: Some("test".to_owned()),
     });
+    (hung, far)
+}
+
+/// A standby cannot be promoted while its `restore_command` runs.
+#[test]
+fn a_standby_does_not_wait_for_an_unresponsive_store() {
+    let (_folder, place) = place();
+    let (_hung, far) = unresponsive_store();
+    let sight = || Sight {
+        follows: true,
+        timeline: TimelineId(2),
+        ..holder()
+    };
+    let _archive = place.start(vec![far], Arc::default(), sight);
+    place.wait_for_socket();
+    for file in [name(5).to_string(), "00000002.history".to_owned()] {
+        wait_for("no fetch was started", || {
+            let answer = place.ask(&format!("follow {file}"));
+            let answer = String::from_utf8_lossy(&answer);
+            // A request that waited for the store would report a timeout instead.
+            let fetching = answer.contains("in progress");
+            assert!(fetching || answer.contains("streaming"), "{file}: {answer}");
+            fetching
+        });
+    }
+}
+
+#[test]
+fn a_server_that_shuts_down_is_not_kept_waiting_by_a_store_that_says_nothing() {
+    let (_folder, place) = place();
+    let (_hung, far) = unresponsive_store();
     let source = Arc::new(OnlyWal::default());
     source.shuts_down.store(true, Ordering::Relaxed);
     let _archive = place.start(vec![far], source, holder);
     place.wait_for_socket();
     place.write(1, &content(1, 0));
     let said = place.push(1);
-    assert!(said.contains("shutting down"), "it was waited for: {said}");
+    assert!(said.contains("server shutdown"), "it was waited for: {said}");
 }

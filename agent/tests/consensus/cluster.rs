@@ -65,7 +65,7 @@ async fn three_nodes_found_one_cluster_in_whatever_order_they_start() {
                     .last_mut()
                     .expect("just pushed")
                     .1
-                    .says("does not answer")
+                    .says("does not respond")
                     .await;
             }
         }

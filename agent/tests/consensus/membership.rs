@@ -121,14 +121,14 @@ async fn a_second_agent_under_a_name_that_lives_is_refused() {
     let mut double = Home::new("n2");
     // Configured by the list, it finds another agent at the address of its own name.
     let mut agent = double.start(&cluster.members);
-    agent.says("another agent runs as n2").await;
+    agent.says("another agent is running as node \"n2\"").await;
     agent.kill().await;
     // Configured with its own address as a seed that nobody else knows of.
     double.wipe();
     let mut seeds = cluster.members.clone();
     seeds[1].peer = double.address.to_string();
     let mut agent = double.start(&seeds);
-    agent.says("two agents must not have one name").await;
+    agent.says("node names must be unique").await;
     assert!(!agent.has_started());
     assert_eq!(
         cluster.handles[0]
@@ -301,7 +301,7 @@ async fn nodes_with_different_member_lists_do_not_found_and_each_list_is_shown()
     });
     let mut first = homes[0].start(&members);
     let second = homes[1].start(&other);
-    first.says("another member list").await;
+    first.says("different member list").await;
     let told = first.waiting_for.borrow().join("\n");
     assert!(
         told.contains("n3=127.0.0.1:1 (witness)") && told.contains(&homes[1].address.to_string()),
@@ -325,9 +325,7 @@ async fn an_agent_of_another_cluster_is_never_joined() {
     let mut config = home.config(&[cluster.members[0].clone(), home.listed()]);
     config.cluster_name = "other".to_owned();
     let mut agent = home.start_with(config);
-    agent
-        .says("is of the cluster testing, and this one of other")
-        .await;
+    agent.says("cluster \"testing\", not \"other\"").await;
     assert!(!agent.has_started());
     agent.kill().await;
     cluster.end().await;
@@ -338,7 +336,7 @@ async fn a_node_outside_its_own_list_founds_nothing() {
     let mut homes = [Home::new("n1"), Home::new("n2")];
     let listed = vec![homes[0].listed()];
     let mut outsider = homes[1].start(&listed);
-    outsider.says("does not answer").await;
+    outsider.says("does not respond").await;
     let founder = homes[0].start(&listed);
     founder.handle().await;
     outsider.says("pgctl member add n2").await;

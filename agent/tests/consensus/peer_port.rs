@@ -36,12 +36,9 @@ async fn a_message_of_another_cluster_or_for_another_number_is_refused_and_chang
         })
     };
     for (route, says) in [
-        (route("elsewhere", 2, 1), "the message is of elsewhere"),
+        (route("elsewhere", 2, 1), "for cluster elsewhere"),
         (route(&cluster, 2, 3), "the message is for node 3"),
-        (
-            route(&cluster, 1, 1),
-            "two agents must not share one state directory",
-        ),
+        (route(&cluster, 1, 1), "must not share a state directory"),
         (None, "no route"),
     ] {
         let request = peer::AppendRequest {

@@ -129,10 +129,7 @@ async fn an_agent_that_is_too_old_for_the_cluster_is_refused_with_that_reason() 
     let Some(peer::join_reply::Answer::Refused(why)) = ask(request.clone()).await else {
         panic!("it was not refused");
     };
-    assert!(
-        why.contains("the agent of n2 is too old for the cluster testing"),
-        "{why}"
-    );
+    assert!(why.contains("\"n2\" is too old for cluster \"testing\""), "{why}");
     let newer = peer::JoinRequest {
         feature_level: FEATURE_LEVEL,
         ..request

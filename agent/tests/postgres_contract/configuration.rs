@@ -258,9 +258,13 @@ fn settings_that_cannot_work_are_refused_at_once() {
         assert!(open(&|config| config.port = 0).contains("port"));
         assert!(open(&|config| config.data_dir = "data".into()).contains("absolute"));
         assert!(
-            open(&|config| config.socket_dir = format!("/tmp/{}", "x".repeat(120)).into()).contains("longer")
+            open(&|config| config.socket_dir = format!("/tmp/{}", "x".repeat(120)).into())
+                .contains("too long")
         );
-        assert!(open(&|config| config.os_user = Some("nobody-of-that-name".to_owned())).contains("no user"));
+        assert!(
+            open(&|config| config.os_user = Some("nobody-of-that-name".to_owned()))
+                .contains("does not exist")
+        );
         assert!(
             open(&|config| config.hba = vec!["host all\nlocal all all trust".to_owned()]).contains("hba")
         );

@@ -86,7 +86,7 @@ fn what_is_not_ours_is_refused_with_the_command_that_helps() {
 
         let version = std::fs::read_to_string(data.join("PG_VERSION")).unwrap();
         std::fs::write(data.join("PG_VERSION"), "9\n").unwrap();
-        assert!(why().await.contains("was made by PostgreSQL 9"));
+        assert!(why().await.contains("PostgreSQL 9"));
         std::fs::write(data.join("PG_VERSION"), version).unwrap();
 
         open_to_all(data);

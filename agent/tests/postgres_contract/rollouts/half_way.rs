@@ -35,7 +35,11 @@ fn a_backfill_never_changes_a_row_twice_nor_one_that_it_was_not_told_to() {
         };
         stage.order(&steps);
         assert_eq!(stage.live(&Fate::none()).await, FAILED);
-        assert!(stage.message().contains("changed again"), "{}", stage.message());
+        assert!(
+            stage.message().contains("changes the primary key"),
+            "{}",
+            stage.message()
+        );
         assert_eq!(stage.visitor().one("SELECT sum(day) FROM days").await, "600");
         assert!(stage.order_undo(), "nothing was changed");
         assert_eq!(stage.live(&Fate::none()).await, ABORTED);
@@ -67,10 +71,10 @@ fn a_backfill_that_fails_behind_its_first_batch_is_not_told_to_have_had_no_effec
         assert_eq!(stage.live(&Fate::none()).await, ABORTED);
         let message = stage.message();
         assert!(
-            message.contains(&format!("{changed} rows that step 2 had changed")),
+            message.contains(&format!("{changed} rows updated by step 2")),
             "{message}"
         );
-        assert!(message.contains("1 steps stay done"), "{message}");
+        assert!(message.contains("1 steps remain applied"), "{message}");
     });
 }
 
@@ -185,7 +189,7 @@ fn what_can_only_be_brought_to_its_end_is_when_its_rollout_is_aborted() {
                     "{change}, cancelled: {cancelled}"
                 );
                 assert!(
-                    stage.message().contains("1 steps stay done"),
+                    stage.message().contains("1 steps remain applied"),
                     "{}",
                     stage.message()
                 );

@@ -203,7 +203,13 @@ async fn a_primary_whose_wal_volume_is_full_moves_to_a_node_with_room_and_gives_
         &["-l", &size.to_string(), &filler],
     )?;
     moved_from(&scene.cluster, "n1").await?;
-    wait_explained(&scene.cluster, "n1", &["disk-has-room", "make room"], RECOVERY).await?;
+    wait_explained(
+        &scene.cluster,
+        "n1",
+        &["disk-has-room", "Free disk space"],
+        RECOVERY,
+    )
+    .await?;
     let history = scene.cluster.pgctl_ok(&["history"]).await?;
     ensure!(
         history.contains("switchover"),

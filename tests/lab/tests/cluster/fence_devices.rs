@@ -119,9 +119,9 @@ async fn nobody_is_promoted_before_the_device_says_that_the_old_primary_is_off()
         let device = found("fence-device-works");
         ensure!(device.contains("does not answer"), "{gates:?}");
         let attempts = device
-            .split(' ')
-            .next()
-            .and_then(|count| count.parse::<u32>().ok());
+            .split_once("attempts: ")
+            .and_then(|(_, rest)| rest.split_once(')'))
+            .and_then(|(count, _)| count.parse::<u32>().ok());
         ensure!(
             attempts.is_some_and(|attempts| attempts >= 3),
             "it is tried again and again: {device}"
@@ -185,7 +185,7 @@ async fn proof_is_kept(scene: &Scene, first: &str, before: u64) -> Result<()> {
     ensure!(told.contains("was turned off by"), "{told}");
     let granted = history.last().context("the newest epoch")?;
     ensure!(
-        granted["proof"].to_string().contains("was turned off by"),
+        granted["proof"].to_string().contains("was powered off by"),
         "the grant names its proof: {granted}"
     );
     Ok(())
@@ -221,7 +221,7 @@ async fn fenced_by_hand(scene: &Scene) -> Result<()> {
         cluster,
         &["switchover", "--to", standby, "--yes"],
         1,
-        &["fenced by hand"],
+        &["fenced manually"],
     )
     .await?;
     cluster.wait_in_sync(1, RECOVERY).await?;
@@ -264,7 +264,10 @@ async fn an_agent_that_requires_a_watchdog_does_not_start_without_one_and_one_th
     cluster.node_mut("n1").start().await?;
     wait_until("the agent refuses", RECOVERY, || async {
         let log = cluster.node("n1").log_tail(20);
-        ensure!(log.contains("/nowhere/watchdog cannot be used"), "{log}");
+        ensure!(
+            log.contains("/nowhere/watchdog") && log.contains("cannot be used"),
+            "{log}"
+        );
         ensure!(cluster.node("n1").agent_pid().is_none(), "it runs");
         Ok(())
     })

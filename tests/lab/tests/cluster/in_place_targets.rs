@@ -41,7 +41,7 @@ async fn every_kind_of_target_is_reached_and_one_that_is_nowhere_is_told() -> Re
         let shown = shop.restore(&["--status"]).await?;
         let trouble = shown["trouble"].as_str().unwrap_or_default();
         ensure!(
-            shown["phase"] == "restoring" && trouble.contains("the target is not in it"),
+            shown["phase"] == "restoring" && trouble.contains("target was not reached"),
             "{shown}"
         );
         Ok(())

@@ -214,9 +214,9 @@ async fn scheduled_backups_are_increments_with_a_full_one_every_so_often() -> Re
     })
     .await?;
     let sorts = [
-        "a full one (it was ordered)",
-        "an increment of",
-        "a full one (the newest chain has 2",
+        "full backup (explicitly requested)",
+        "incremental backup based on",
+        "full backup (the newest chain has 2",
     ];
     for (text, sort) in told.iter().zip(sorts) {
         ensure!(text.contains(sort), "{sort:?} is not in {told:?}");

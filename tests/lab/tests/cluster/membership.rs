@@ -24,7 +24,7 @@ async fn a_fourth_node_is_added_streams_and_is_removed_again() -> Result<()> {
         &scene.cluster,
         &["member", "add", "n1", "--peer", &peer],
         1,
-        &["there is a member n1 already", "remove it first"],
+        &["\"n1\" already exists", "remove it first"],
     )
     .await?;
     scene
@@ -52,7 +52,7 @@ async fn a_fourth_node_is_added_streams_and_is_removed_again() -> Result<()> {
         &scene.cluster,
         &["member", "remove", "n44", "--yes"],
         1,
-        &["n44", "next: ", "did you mean n4"],
+        &["n44", "next: ", "Did you mean \"n4\""],
     )
     .await?;
     refused(
@@ -130,7 +130,7 @@ async fn a_node_that_lost_everything_comes_back_as_a_new_one_and_a_second_of_its
         RECOVERY,
         || async {
             let said = impostor.log_tail(20);
-            ensure!(said.contains("two agents must not have one name"), "{said}");
+            ensure!(said.contains("node names must be unique"), "{said}");
             Ok(())
         },
     )

@@ -49,10 +49,7 @@ async fn clients_of_a_pooler_see_no_error_in_a_switchover() -> Result<()> {
     }
     clients.end().await?;
     let events = scene.cluster.pgctl_ok(&["events"]).await?;
-    ensure!(
-        events.contains("clients of PgBouncer have waited for"),
-        "{events}"
-    );
+    ensure!(events.contains("PgBouncer clients were paused for"), "{events}");
     hooks_were_told_in_order(&scene, &told).await?;
     generated_files_are_valid(&scene).await?;
     what_monitoring_reads_is_valid(&scene).await?;

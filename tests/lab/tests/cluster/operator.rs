@@ -87,7 +87,7 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
     all_have(scene, "max_prepared_transactions", "7").await?;
     let again = cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
-    ensure!(again.contains("no server waits"), "{again}");
+    ensure!(again.contains("no restart is pending"), "{again}");
 
     // A standby must not have less than its primary had: this one goes first, and stays the primary.
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
@@ -176,7 +176,7 @@ async fn nodes_do_what_they_are_for(scene: &Scene) -> Result<()> {
         let depth = |name: &str| topology.lines().skip(1).find_map(|line| line.find(name));
         ensure!(depth(far) > depth(near), "{topology}");
         let status = cluster.pgctl_ok(&["list"]).await?;
-        ensure!(status.contains(&format!("any 1 of {near}")), "{status}");
+        ensure!(status.contains(&format!("ANY 1 ({near})")), "{status}");
         ensure!(!cluster.node(far).says("/replica").await, "{far} takes readers");
         Ok(())
     })

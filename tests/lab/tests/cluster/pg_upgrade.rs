@@ -217,7 +217,7 @@ async fn files_are_copied_and_replication_goes_on_from_the_exact_point() -> Resu
     let refused = scene.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
     let why = String::from_utf8_lossy(&refused.stderr);
     ensure!(
-        !refused.status.success() && why.contains("nothing was begun") && why.contains("left over"),
+        !refused.status.success() && why.contains("could not start the cutover") && why.contains("left over"),
         "{refused:?}"
     );
     sql::query(first, "ROLLBACK PREPARED 'left over'").await?;
@@ -278,7 +278,7 @@ async fn a_single_server_goes_back_after_copies_and_stays_after_links() -> Resul
     wait_until("it is known whether files can be cloned", RECOVERY, || async {
         let status = status(&scene).await?;
         let note = status["upgrade"]["note"].as_str().unwrap_or_default();
-        let told = note.contains("could not clone") && note.contains("start with --pg-upgrade=copy");
+        let told = note.contains("could not clone") && note.contains("--pg-upgrade=copy");
         ensure!(status["upgrade"]["phase"] == "ready" || told, "{status}");
         Ok(())
     })
@@ -323,9 +323,7 @@ async fn a_single_server_goes_back_after_copies_and_stays_after_links() -> Resul
     let refused = scene.cluster.pgctl(&back).await?;
     let why = String::from_utf8_lossy(&refused.stderr);
     ensure!(
-        !refused.status.success()
-            && why.contains("there is no way back")
-            && why.contains("pgctl upgrade finish"),
+        !refused.status.success() && why.contains("cannot roll back") && why.contains("pgctl upgrade finish"),
         "{refused:?}"
     );
     scene.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;

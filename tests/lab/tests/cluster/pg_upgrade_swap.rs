@@ -40,7 +40,7 @@ async fn where_moving_files_fails_a_standby_serves_the_old_version() -> Result<(
     let refused = scene.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
     let why = String::from_utf8_lossy(&refused.stderr);
     ensure!(
-        !refused.status.success() && why.contains("the old version serves again"),
+        !refused.status.success() && why.contains("reverted to the old version"),
         "{refused:?}"
     );
     let second = wait_until("the other node serves the old version", RECOVERY, || async {

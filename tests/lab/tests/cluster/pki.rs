@@ -69,11 +69,11 @@ async fn certificates_of_ones_own_authority_do_what_the_secret_does() -> Result<
     for (file, expected) in [
         (
             authority.person(lab.dir(), "ann.operator")?,
-            "needs the role admin",
+            "requires role \"admin\"",
         ),
         (
             Authority::new()?.person(lab.dir(), "eve.admin")?,
-            "another secret",
+            "different cluster secret",
         ),
     ] {
         cluster.secret = Some(file);

@@ -14,6 +14,10 @@ async fn after_a_clean_shutdown_it_follows_without_a_rewind() -> Result<()> {
     let lab = Lab::new()?;
     let scene = Scene::start(&lab, "clean", |cluster| cluster).await?;
     let copied = copies_and_rewinds(&scene)?;
+    ensure!(
+        copied.iter().any(|(copies, _)| *copies > 0),
+        "the logs do not show the initial base backups"
+    );
     for _ in 0..2 {
         scene.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
         scene.cluster.wait_all_in_sync(RECOVERY).await?;
@@ -63,11 +67,12 @@ async fn after_several_switchovers_it_follows_a_primary_that_was_copied_meanwhil
     Ok(())
 }
 
-/// How often each node's log speaks of a copy, and of a rewind.
+/// The number of base backups and of rewinds that each node has started.
 fn copies_and_rewinds(scene: &Scene) -> Result<Vec<(usize, usize)>> {
     let count = |node: &lab::Node| {
         let log = std::fs::read_to_string(node.log_path())?;
-        Ok((log.matches("base backup").count(), log.matches("rewind").count()))
+        let started = |job: &str| log.matches(&format!("started job=\"{job}\"")).count();
+        Ok((started("base backup"), started("rewind")))
     };
     scene.cluster.nodes().iter().map(count).collect()
 }
@@ -206,7 +211,8 @@ async fn data_that_cannot_be_replaced_now_are_not_given_up() -> Result<()> {
     // More often than a rewind is tried before the next rung of the ladder.
     wait_until("it has tried several times", RECOVERY, || async {
         let log = scene.cluster.node(&first).log_tail(100_000);
-        let tried = log.matches("an action failed").count() + log.matches("failed job=\"rewind\"").count();
+        let tried =
+            log.matches("could not perform an action").count() + log.matches("failed job=\"rewind\"").count();
         ensure!(tried >= 5, "{tried} times so far");
         Ok(())
     })

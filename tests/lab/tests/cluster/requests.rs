@@ -94,7 +94,7 @@ async fn any_agent_takes_a_request_and_those_that_cannot_say_why() -> Result<()>
         &cluster,
         &["--endpoint", &dead, "status"],
         4,
-        &["no agent could be reached", &dead, "next: "],
+        &["could not connect to any agent", &dead, "next: "],
     )
     .await?;
     let both = format!("{dead},{}", address(&cluster, others[1]));
@@ -174,7 +174,7 @@ async fn a_failover_that_may_lose_rows_is_done_only_when_that_is_accepted() -> R
         &scene.cluster,
         &["failover", "--to", &behind, "--accept-data-loss", "--yes"],
         1,
-        &[&behind, "next: ", "start it"],
+        &[&behind, "next: ", "Start the node"],
     )
     .await?;
     scene.cluster.node_mut(&first).power_off()?;

@@ -53,7 +53,7 @@ async fn taken_back(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
         .await?;
     let log = cluster.pgctl_ok(&["audit", "log"]).await?;
     for expected in [
-        "ann (viewer) from 127.0.0.1: Switchover: Switchover needs the role operator",
+        "ann (viewer) from 127.0.0.1: Switchover: permission denied: Switchover requires role \"operator\"",
         "ann (operator) from 127.0.0.1: Switchover: taken",
         "ChangeSettings failover_pause_ms: 30000 -> 29000: taken",
     ] {
@@ -71,7 +71,7 @@ async fn taken_back(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
                 .await?;
             let said = String::from_utf8_lossy(&asked.stderr).into_owned();
             ensure!(
-                asked.status.code() == Some(1) && said.contains("taken back"),
+                asked.status.code() == Some(1) && said.contains("was revoked"),
                 "{node}: {said}"
             );
             Ok(())
@@ -140,13 +140,16 @@ async fn invited(cluster: &mut Cluster) -> Result<()> {
     std::fs::write(&invitation, cluster.pgctl_ok(&["access", "invite", "n4"]).await?)?;
     let path = invitation.to_str().context("a path")?;
     let (code, said) = pgctl(cluster, Some(&invitation), &["list"]).await?;
-    ensure!(code == 1 && said.contains("needs the role viewer"), "{said}");
+    ensure!(code == 1 && said.contains("requires role \"viewer\""), "{said}");
     let secret = std::fs::read_to_string(cluster.secret.as_ref().context("it is closed")?)?;
     let fetched = cluster.pgctl_ok(&["secret", "fetch", path]).await?;
     ensure!(fetched.trim() == secret.trim(), "it is another one");
     let again = cluster.pgctl(&["secret", "fetch", path]).await?;
     let said = String::from_utf8_lossy(&again.stderr).into_owned();
-    ensure!(!again.status.success() && said.contains("used already"), "{said}");
+    ensure!(
+        !again.status.success() && said.contains("already been used"),
+        "{said}"
+    );
     Ok(())
 }
 
@@ -181,14 +184,14 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
     for (shown, args, code, expected) in [
         (None, &["list"][..], 4, "--secret-file"),
         (None, &switchover[..], 4, "--secret-file"),
-        (Some(&other), &["list"][..], 4, "another secret"),
+        (Some(&other), &["list"][..], 4, "different cluster secret"),
         (Some(&viewer), &["list"][..], 0, first.as_str()),
-        (Some(&viewer), &switchover[..], 1, "needs the role operator"),
+        (Some(&viewer), &switchover[..], 1, "requires role \"operator\""),
         (
             Some(&operator),
             &["config", "set", "sync_mode=async"][..],
             1,
-            "needs the role admin",
+            "requires role \"admin\"",
         ),
         (Some(&operator), &switchover[..], 0, next.as_str()),
     ] {

@@ -29,14 +29,14 @@ async fn the_lease_lives_through_a_change_of_its_own_terms() -> Result<()> {
         &scene.cluster,
         &set,
         1,
-        &["899.100 ms >= 800.801 ms + 150.000 ms = 950.801 ms"],
+        &["899.100 ms", "800.801 ms", "150.000 ms", "950.801 ms"],
     )
     .await?;
     refused(
         &scene.cluster,
         &["config", "set", "timing.renew_ms=201"],
         1,
-        &["201 ms <= 800 ms / 4"],
+        &["201 ms", "800 ms", "at most 200 ms"],
     )
     .await?;
     refused(

@@ -114,7 +114,10 @@ async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
     ensure!(said.contains("read-only, follows"), "{said}");
     let refused = west.pgctl(&["site", "promote", "--yes"]).await?;
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    ensure!(!refused.status.success() && why.contains("takes writes"), "{why}");
+    ensure!(
+        !refused.status.success() && why.contains("accepts writes"),
+        "{why}"
+    );
 
     // Whoever receives from there dies: the other one does.
     let lead = site(&west).await?["lead"].as_str().unwrap_or_default().to_owned();
@@ -134,7 +137,7 @@ async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
     let (from_east, from_west) = (conninfo(&east)?, conninfo(&west)?);
     in_time(&east, &["site", "follow", &from_west, "--yes"]).await?;
     let promoted = in_time(&west, &["site", "promote", "--yes"]).await?;
-    ensure!(promoted.contains("takes writes"), "{promoted}");
+    ensure!(promoted.contains("accepts writes"), "{promoted}");
     let there = west.wait_for_primary(RECOVERY).await?;
     let there = west.node(&there).pg_address()?;
     ensure!(sql::value(there, ROWS).await? == "1002 502503");

@@ -42,7 +42,7 @@ async fn planned_for_later(scene: &Scene) -> Result<()> {
     scene.cluster.pgctl_ok(&["switchover", "--cancel"]).await?;
     scene.cluster.pgctl_ok(&at).await?;
     let status = scene.cluster.pgctl_ok(&["status"]).await?;
-    ensure!(status.contains("switchover to the best node then"), "{status}");
+    ensure!(status.contains("switchover to the best candidate"), "{status}");
     wait_until("the planned switchover has happened", RECOVERY, || async {
         let now = scene.cluster.primary().await?;
         ensure!(now != before, "{now} is still the primary");
@@ -50,7 +50,7 @@ async fn planned_for_later(scene: &Scene) -> Result<()> {
     })
     .await?;
     let status = scene.cluster.pgctl_ok(&["status"]).await?;
-    ensure!(!status.contains("the best node then"), "{status}");
+    ensure!(!status.contains("the best candidate"), "{status}");
     Ok(())
 }
 

@@ -135,7 +135,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     let refused = shop.cluster.pgctl(&["backup", "drill"]).await?;
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(
-        !refused.status.success() && said.contains("makes the tablespace"),
+        !refused.status.success() && said.contains("would create tablespace"),
         "{said}"
     );
     let full = shop.json(&["backup", "create"]).await?;
@@ -203,8 +203,8 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     let preview = rescue.restore(&["--preview", "--tablespace-map", &map])?;
     ensure!(
         preview.contains(&other.display().to_string())
-            && preview.contains("room")
-            && preview.contains("at the pace of drill"),
+            && preview.contains(" required, ")
+            && preview.contains("based on drill"),
         "{preview}"
     );
     for backup in [id, last] {
@@ -230,7 +230,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     let _ = rescue.start_only();
     wait_until("the recovery has stopped", DEADLINE, || async {
         let said = rescue.said();
-        ensure!(said.contains("PG_1_1 of another server is there"), "{said}");
+        ensure!(said.contains("\"PG_1_1\" of another server"), "{said}");
         Ok(())
     })
     .await?;

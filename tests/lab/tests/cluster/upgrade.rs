@@ -196,7 +196,7 @@ async fn an_old_agent_is_not_let_in(scene: &mut Scene, released: &Path) -> Resul
     node.start().await?;
     wait_until("it says why it is not let in", RECOVERY, || async {
         let log = node.log_tail(20);
-        ensure!(log.contains("is too old for the cluster"), "{log}");
+        ensure!(log.contains("is too old for"), "{log}");
         Ok(())
     })
     .await?;

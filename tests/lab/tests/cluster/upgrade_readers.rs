@@ -51,7 +51,8 @@ async fn a_reader_who_is_not_connected_misses_nothing() -> Result<()> {
     wait_until("the cutover is refused for him", RECOVERY, || async {
         let refused = scene.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
         let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-        let told = why.contains("nothing was begun") && why.contains("pg_drop_replication_slot('polled')");
+        let told =
+            why.contains("could not start the cutover") && why.contains("pg_drop_replication_slot('polled')");
         ensure!(told && !refused.status.success(), "{why}");
         Ok(())
     })
@@ -84,6 +85,6 @@ async fn a_reader_who_is_not_connected_misses_nothing() -> Result<()> {
     })
     .await?;
     let note = status(&scene).await?["upgrade"]["note"].to_string();
-    ensure!(note.contains("go on where they were"), "{note}");
+    ensure!(note.contains("resume at their previous positions"), "{note}");
     Ok(())
 }

@@ -56,7 +56,7 @@ async fn a_tablespace_that_is_made_while_files_are_copied_keeps_its_files() -> R
     start(&scene, new, &["--copy-files"]).await?;
     until_phase(&scene, "following").await?;
     let log = std::fs::read_to_string(scene.cluster.node(&scene.first).log_path())?;
-    ensure!(log.contains("was made while files were copied"), "{log}");
+    ensure!(log.contains("was created during the copy"), "{log}");
     let olds = scene.cluster.pg_addresses();
     all_have_it(&scene, &olds).await?;
     led(&scene, "cutover", "switched").await?;

@@ -137,7 +137,7 @@ async fn a_backup_whose_wal_was_given_up_makes_way_for_the_next_one() -> Result<
     wait_until("it gives up", DONE_WITHIN, || async {
         let why = events(&cluster, "backup-failed").await?.join("; ");
         ensure!(
-            why.contains("can never be restored") && why.contains("given it up"),
+            why.contains("can never be restored") && why.contains("discarded by"),
             "{why}"
         );
         Ok(())
@@ -249,7 +249,7 @@ async fn retention_reading_and_dumps_are_done_by_schedule() -> Result<()> {
     .await?;
     // What another one has is mended; what nobody has is told.
     ensure!(
-        alarms[0].contains("1 mended") && alarms[0].contains("1 WRONG"),
+        alarms[0].contains("1 repaired") && alarms[0].contains("1 failed verification"),
         "{alarms:?}"
     );
     let page = cluster.node(&primary).http("/metrics").await?.body;

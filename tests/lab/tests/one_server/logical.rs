@@ -30,7 +30,10 @@ async fn a_database_follows_another_after_a_look_at_what_would_go_wrong() -> Res
         sql::query(from.address, table).await?;
     }
     let (done, said) = pgctl(&publish)?;
-    ensure!(!done && said.contains("no primary key: notes"), "{said}");
+    ensure!(
+        !done && said.contains("replica identity") && said.contains(": notes"),
+        "{said}"
+    );
     sql::query(from.address, "ALTER TABLE notes REPLICA IDENTITY FULL").await?;
     let (done, said) = pgctl(&publish)?;
     ensure!(done, "{said}");
@@ -74,7 +77,7 @@ async fn a_database_follows_another_after_a_look_at_what_would_go_wrong() -> Res
     })
     .await?;
     let (_, said) = pgctl(&["publication", "show", &publisher])?;
-    ensure!(said.contains("copy") && said.contains("reads"), "{said}");
+    ensure!(said.contains("copy") && said.contains(" active"), "{said}");
     // Its own would begin anew, and meet rows that are there.
     let (done, said) = pgctl(&["subscription", "sequences", "copy", &subscriber, "--ahead", "10"])?;
     ensure!(done, "{said}");

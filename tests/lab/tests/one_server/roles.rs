@@ -65,7 +65,7 @@ async fn applications_get_what_they_need_and_no_more() -> Result<()> {
     let (done, said) = pgctl(&["role", "apply", file, &string, "--yes"])?;
     ensure!(done, "{said}");
     let (done, said) = pgctl(&["role", "apply", file, &string, "--yes"])?;
-    ensure!(done && said == "all is so already\n", "{said}");
+    ensure!(done && said == "roles and privileges are up to date\n", "{said}");
 
     // What is made later belongs to nobody alone, and everybody may do his part with it.
     let as_user = async |user: &str, statement: &str| {
