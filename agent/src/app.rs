@@ -72,6 +72,8 @@ pub fn run(file: &NodeFile, ends_with: EndsWith) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(16)
+        // Only the workers park. Blocking threads, which compress backups, keep the normal priority.
+        .on_thread_park(hardening::raise_thread_priority)
         .enable_all()
         .build()
         .context("could not start the runtime (check the thread limit)")?;
@@ -419,6 +421,7 @@ impl Agent<'_> {
             name: self.config.node.name.clone(),
             state: Arc::new(ClusterState::default()),
             probe: None,
+            last_known: Default::default(),
             lease: None,
             gate_open: false,
             fencing: false,

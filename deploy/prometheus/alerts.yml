@@ -1,4 +1,4 @@
-# Alerts for Prometheus, on what the agents export at /metrics (`pgctl generate prometheus` has the scrape configuration).
+# Prometheus alerting rules for the agents' metrics. `pgctl generate prometheus` prints the scrape configuration.
 groups:
   - name: pgctl
     rules:
@@ -7,108 +7,126 @@ groups:
         for: 15s
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.scope }} takes no writes"
-          action: "pgctl explain says what is missing"
+          summary: "Cluster {{ $labels.scope }} is not accepting writes"
+          action: "Run `pgctl explain` to find the cause."
       - alert: PgctlSiteCutOff
         expr: max by (scope) (pgctl_follows_site) == 1 and max by (scope) (pgctl_receives_from_site) == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.scope }} receives nothing from the cluster that it follows"
-          action: "pgctl explain says why"
+          summary: "Standby cluster {{ $labels.scope }} is not streaming from its source cluster"
+          action: "Run `pgctl explain` to find the cause."
       - alert: PgctlAgentDown
         expr: up{job="pgctl"} == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "The agent at {{ $labels.instance }} does not answer"
-          action: "systemctl status pgctl-agent, on that node"
+          summary: "The agent at {{ $labels.instance }} is not responding"
+          action: "Run `systemctl status pgctl-agent` on that node."
       - alert: PgctlMemberSilent
         expr: max by (scope, member) (pgctl_member_up) == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.scope }} is not heard of"
-          action: "pgctl list; start its agent, or look at its network"
+          summary: "Node {{ $labels.member }} of cluster {{ $labels.scope }} has stopped reporting"
+          action: "Run `pgctl list`. Start the node's agent, or check its network."
       - alert: PgctlNoStandbyInSync
-        # Always so with sync_mode = async: leave it out there.
+        # Remove this rule with sync_mode = async, where it always fires.
         expr: max by (scope) (pgctl_synchronous_standbys_required) == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.scope }} would not fail over by itself: no standby is in sync"
-          action: "pgctl list, pgctl explain"
+          summary: "Cluster {{ $labels.scope }} has no synchronous standby and cannot fail over automatically"
+          action: "Run `pgctl list` and `pgctl explain`."
       - alert: PgctlServerSilent
         expr: pgctl_probe_silent_seconds > 3
         for: 10s
         labels: { severity: page }
         annotations:
-          summary: "The server of {{ $labels.name }} does not answer ({{ $labels.probe }})"
-          action: "pgctl explain --node {{ $labels.name }}"
+          summary: "PostgreSQL on {{ $labels.name }} is not responding to health probe {{ $labels.probe }}"
+          action: "Run `pgctl explain --node {{ $labels.name }}`."
+      - alert: PgctlAgentLoginFailing
+        # Each successful login resets the metric, so the quantile is needed to detect intermittent failures.
+        expr: quantile_over_time(0.75, pgctl_probe_silent_seconds{probe="fresh"}[2m]) > 0.5
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "The agent's logins to PostgreSQL on {{ $labels.name }} are rejected, slow or blocked"
+          action: "Run `pgctl explain --node {{ $labels.name }}`. Check pg_hba.conf and locks on system catalogs."
       - alert: PgctlPausedForLong
         expr: max by (scope) (pgctl_paused) == 1
         for: 4h
         labels: { severity: ticket }
         annotations:
-          summary: "Automation of {{ $labels.scope }} has been off for hours: nothing fails over"
-          action: "pgctl resume; pause --for ends by itself"
+          summary: "Automatic failover of cluster {{ $labels.scope }} has been paused for over 4 hours"
+          action: "Run `pgctl resume`. Use `pgctl pause --for` for a pause that expires."
       - alert: PgctlStandbyBehind
         expr: pgctl_postgres_replay_lag_bytes > 256 * 1024 * 1024
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.name }} is {{ $value | humanize1024 }}B behind"
-          action: "pgctl doctor, on that node: a long query, a slow disk or the network"
+          summary: "Standby {{ $labels.name }} has a replay lag of {{ $value | humanize1024 }}B"
+          action: "Run `pgctl doctor` on that node. Check for a long query, a slow disk or a slow network."
       - alert: PgctlDiskFull
         expr: pgctl_disk_free_bytes / pgctl_disk_size_bytes < 0.1
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.volume }} of {{ $labels.name }} has {{ $value | humanizePercentage }} left"
-          action: "make room: pgctl doctor names slots and archives that keep WAL"
+          summary: "Volume {{ $labels.volume }} on {{ $labels.name }} has {{ $value | humanizePercentage }} free"
+          action: "Free disk space. Run `pgctl doctor` to find WAL retained by replication slots or archiving."
       - alert: PgctlConnectionsUsedUp
         expr: pgctl_postgres_connections_used / pgctl_postgres_connections_limit > 0.9
         for: 2m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the connections of {{ $labels.name }} are in use"
-          action: "end idle sessions, or put a pooler before it"
+          summary: "{{ $value | humanizePercentage }} of the connections on {{ $labels.name }} are in use"
+          action: "Terminate idle sessions, or add a connection pooler."
       - alert: PgctlServerCrashes
         expr: pgctl_postgres_crashes > 0
         labels: { severity: ticket }
         annotations:
-          summary: "The server of {{ $labels.name }} has ended soon after a start"
-          action: "read its log"
+          summary: "PostgreSQL on {{ $labels.name }} exited shortly after startup"
+          action: "Read the server log."
       - alert: PgctlArchiveWaits
         expr: pgctl_archive_oldest_ready_seconds > 300
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "WAL of {{ $labels.name }} has waited for {{ $value | humanizeDuration }} to be archived"
-          action: "pgctl wal status"
+          summary: "WAL on {{ $labels.name }} has waited {{ $value | humanizeDuration }} for archiving"
+          action: "Run `pgctl wal status`."
       - alert: PgctlArchiveHole
         expr: pgctl_archive_missing_segments > 0
         for: 10m
         labels: { severity: page }
         annotations:
-          summary: "The archive of {{ $labels.scope }} lacks {{ $value }} segments"
-          action: "pgctl wal holes, then pgctl backup create"
+          summary: "The WAL archive of cluster {{ $labels.scope }} is missing {{ $value }} segments"
+          action: "Run `pgctl wal holes`, then `pgctl backup create`."
       - alert: PgctlBackupTooOld
         expr: time() - max by (scope) (pgctl_backup_last_success_timestamp_seconds) > 2 * 86400
         labels: { severity: ticket }
         annotations:
-          summary: "The newest backup of {{ $labels.scope }} is {{ $value | humanizeDuration }} old"
-          action: "pgctl backup schedule show"
+          summary: "The latest backup of cluster {{ $labels.scope }} is {{ $value | humanizeDuration }} old"
+          action: "Run `pgctl backup schedule show`."
+      - alert: PgctlBackupTooOld
+        # The timestamp is absent until the first backup. The range keeps an agent restart from resetting the timer.
+        expr: >-
+          count by (scope) (count_over_time(pgctl_archive_ready_files[1h]))
+          unless count by (scope) (count_over_time(pgctl_backup_last_success_timestamp_seconds[1h]))
+        for: 2d
+        labels: { severity: ticket, backup: none }
+        annotations:
+          summary: "Cluster {{ $labels.scope }} has had a repository for 2 days, but has no backup"
+          action: "Run `pgctl backup create`, then `pgctl backup schedule show`."
       - alert: PgctlBackupDamaged
         expr: max by (scope) (pgctl_verify_alarm) == 1
         labels: { severity: page }
         annotations:
-          summary: "A repository of {{ $labels.scope }} has damage that could not be mended"
-          action: "pgctl backup verify"
+          summary: "A repository of cluster {{ $labels.scope }} has damage that could not be repaired"
+          action: "Run `pgctl backup verify`."
       - alert: PgctlPortOpen
         expr: pgctl_port_open == 1
         for: 1h
         labels: { severity: ticket }
         annotations:
-          summary: "Whoever reaches the agent of {{ $labels.name }} can do everything"
-          action: "docs/security.md closes it"
+          summary: "The agent on {{ $labels.name }} accepts all requests without authentication"
+          action: "Enable authentication as described in docs/security.md."

@@ -152,13 +152,17 @@ impl Facts<'_> {
             .and_then(|report| report.holder)
             .filter(|held| held.epoch == self.state.epoch);
         let fencing = report.and_then(|report| report.fencing.as_ref());
+        let former_lease = report
+            .and_then(|report| report.holder)
+            .filter(|_| self.state.holder != Some(node) && matches!(server, Some(Server::Primary(_))))
+            .map(|held| held.left);
         let held_back = self.state.held_back(node);
         wire::Member {
             id: node.0,
             name: member.name.clone(),
             kind: kind_name(member.kind).to_owned(),
             role: role(member.kind, server).to_owned(),
-            state: condition(member.kind, age, server).to_owned(),
+            state: condition(member.kind, age, silent_after(former_lease), server).to_owned(),
             peer: member.peer.clone(),
             http: member.http.clone(),
             postgres: member.postgres.clone(),
@@ -370,10 +374,23 @@ fn role(kind: MemberKind, server: Option<&Server>) -> &'static str {
     }
 }
 
-fn condition(kind: MemberKind, age: Option<Duration>, server: Option<&Server>) -> &'static str {
+/// The age at which a report is outdated. A replaced primary's report expires with the lease time that it had left. The lower
+/// bound keeps a server visible as running if its agent continues to report it as a primary.
+fn silent_after(former_lease: Option<Duration>) -> Duration {
+    former_lease.map_or(SILENT_AFTER, |left| {
+        left.clamp(Duration::from_secs(1), SILENT_AFTER)
+    })
+}
+
+fn condition(
+    kind: MemberKind,
+    age: Option<Duration>,
+    max_age: Duration,
+    server: Option<&Server>,
+) -> &'static str {
     match (age, server) {
         (None, _) => "unknown",
-        (Some(age), _) if age > SILENT_AFTER => "silent",
+        (Some(age), _) if age > max_age => "silent",
         (Some(_), None) if kind == MemberKind::Witness => "running",
         (Some(_), None) => "unknown",
         (Some(_), Some(server)) => match server {
@@ -390,5 +407,20 @@ fn condition(kind: MemberKind, age: Option<Duration>, server: Option<&Server>) -
             Server::Busy { .. } => "busy",
             Server::Unresponsive { .. } => "unresponsive",
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_former_primary_is_silent_once_its_reported_lease_has_expired() {
+        let ms = Duration::from_millis;
+        let silent =
+            |age, lease| condition(MemberKind::Data, Some(ms(age)), silent_after(lease), None) == "silent";
+        assert!(silent(2_100, Some(ms(1_800))));
+        assert!(!silent(2_100, None));
+        assert!(!silent(100, Some(Duration::ZERO)));
     }
 }

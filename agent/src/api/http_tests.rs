@@ -75,6 +75,7 @@ pub(super) fn serving(at_ms: u64) -> HealthSnapshot {
     };
     HealthSnapshot {
         node,
+        last_known: Default::default(),
         name: "n1".to_owned(),
         state: Arc::new(ClusterState {
             members: BTreeMap::from([(node, member)]),

@@ -1,7 +1,7 @@
 //! Keeps the snapshot from which the health endpoints answer.
 
 use super::node::Node;
-use agent_core::health::{HealthSnapshot, HeldLease, Probe};
+use agent_core::health::{HealthSnapshot, HeldLease, LastKnown, Probe};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -13,7 +13,7 @@ const TOGETHER: Duration = Duration::from_millis(5);
 
 /// The snapshot as of now.
 #[must_use]
-pub fn snapshot(node: &Node, name: &str) -> HealthSnapshot {
+pub fn snapshot(node: &Node, name: &str, last_known: LastKnown) -> HealthSnapshot {
     let state = node.consensus.state();
     let lease = node.lease.status();
     let held = lease.deadline.filter(|_| state.holder == Some(node.id()));
@@ -30,6 +30,7 @@ pub fn snapshot(node: &Node, name: &str) -> HealthSnapshot {
             at: *at,
             pg: pg.clone(),
         }),
+        last_known,
         lease: held.map(|deadline| HeldLease {
             epoch: lease.epoch,
             deadline,
@@ -56,7 +57,8 @@ pub async fn run(
     let mut lease = node.lease.watch();
     let mut observed = node.observed.subscribe();
     loop {
-        out.send_replace(Arc::new(snapshot(&node, &name)));
+        let last_known = LastKnown::after(&out.borrow());
+        out.send_replace(Arc::new(snapshot(&node, &name, last_known)));
         tokio::select! {
             () = tokio::time::sleep(EVERY) => {}
             _ = state.changed() => {}

@@ -115,6 +115,8 @@ listen_addr = *
 listen_port = 6432
 auth_type = scram-sha-256
 auth_file = /etc/pgbouncer/userlist.txt
+; The agents pause PgBouncer as this user ([poolers] in node.toml). Add its password to auth_file.
+admin_users = pgctl
 pool_mode = transaction
 ; Reconnect quickly after a switchover. Clients wait until the connection is restored.
 server_login_retry = 1
@@ -127,6 +129,11 @@ fn servers(cluster: &Cluster) -> impl Iterator<Item = &Member> {
         .members
         .iter()
         .filter(|member| !member.postgres.is_empty() && !member.http.is_empty())
+}
+
+/// The rest of a node's `server` line after the addresses. `None` for other lines, including the backup server's.
+fn node_options(line: &str) -> Option<&str> {
+    line.split_once(" check port 8008").map(|(_, options)| options)
 }
 
 /// The shipped file, each block of `server` lines replaced by the cluster's.
@@ -149,13 +156,13 @@ fn haproxy(cluster: &Cluster) -> Result<String, Failure> {
     let mut text = String::new();
     let mut inside = false;
     for line in HAPROXY.split_inclusive('\n') {
-        let is_server = line.trim_start().starts_with("server ");
-        match (is_server, inside) {
-            (true, false) => text.push_str(&own),
-            (true, true) => {}
-            (false, _) => text.push_str(line),
+        let options = node_options(line);
+        match (options, inside) {
+            (Some(options), false) => text.extend(own.lines().flat_map(|server| [server, options])),
+            (Some(_), true) => {}
+            (None, _) => text.push_str(line),
         }
-        inside = is_server;
+        inside = options.is_some();
     }
     Ok(text)
 }
@@ -202,13 +209,18 @@ mod tests {
         let text = haproxy(&cluster).expect("it has servers");
         let servers: Vec<&str> = text
             .lines()
-            .filter(|line| line.trim_start().starts_with("server "))
+            .filter(|line| line.contains(" check port "))
             .collect();
         let once = [
             "    server a 10.1.0.1:5433 check port 8010",
             "    server b 10.1.0.2:5433 check port 8010",
         ];
-        assert_eq!(servers, [once, once].concat());
+        assert_eq!(text.matches("server pgctl:hold ").count(), 1);
+        assert_eq!(servers[..2], once);
+        assert_eq!(
+            servers[2..].join(""),
+            once.map(|line| format!("{line} tcp-ut 10s")).concat()
+        );
         assert_eq!(text.lines().count() + 2, HAPROXY.lines().count());
     }
 }

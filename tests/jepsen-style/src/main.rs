@@ -64,4 +64,5 @@ fn list() {
             fault.what()
         );
     }
+    println!("Scenario that runs alone and is not part of \"all\": overload");
 }

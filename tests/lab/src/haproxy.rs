@@ -59,6 +59,11 @@ impl Haproxy {
             read_only,
             &socket.to_string_lossy(),
         )?;
+        // The closed port that holds connections is one of the lab's own, too.
+        let text = text.replace(
+            "127.0.0.1:1 backup",
+            &format!("127.0.0.1:{} backup", crate::ports::free_port()?),
+        );
         let file = dir.join("haproxy.cfg");
         fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
         let log = File::create(dir.join("haproxy.log")).context("cannot write haproxy.log")?;
@@ -117,7 +122,7 @@ async fn statistics(socket: &Path) -> Result<String> {
     Ok(text)
 }
 
-/// An error unless every server of the backend `primary` is down, or up for a reason.
+/// An error unless every server of the backend `primary` has been checked.
 fn all_checked(csv: &str) -> Result<()> {
     let mut lines = csv.lines();
     let names: Vec<&str> = lines
@@ -142,12 +147,12 @@ fn all_checked(csv: &str) -> Result<()> {
     for line in lines {
         let fields: Vec<&str> = line.split(',').collect();
         let field = |i: usize| fields.get(i).copied().unwrap_or_default();
-        if field(proxy) != "primary" || field(server) == "BACKEND" {
+        if field(proxy) != "primary" || matches!(field(server), "BACKEND" | "pgctl:hold") {
             continue;
         }
         seen += 1;
         // "UP 1/2" is on its way down.
-        if field(status) != "DOWN" && (field(status), field(check)) != ("UP", "L7OK") {
+        if !matches!(field(status), "DOWN" | "NOLB") && (field(status), field(check)) != ("UP", "L7OK") {
             bail!("{} is {} ({})", field(server), field(status), field(check));
         }
     }
@@ -185,18 +190,18 @@ fn adapted(
         if !line.starts_with([' ', '#']) {
             servers_of_section_written = false;
         }
-        if !line.trim_start().starts_with("server ") {
+        let Some((_, options)) = line.split_once(" check port 8008") else {
             text.push_str(&line);
             text.push('\n');
             continue;
-        }
+        };
         if !servers_of_section_written {
             for Backend { name, postgres, http } in backends {
                 if postgres.ip() != http.ip() {
                     bail!("{name}: server and agent must share an address: {postgres}, {http}");
                 }
                 text.push_str(&format!(
-                    "    server {name} {postgres} check port {}\n",
+                    "    server {name} {postgres} check port {}{options}\n",
                     http.port()
                 ));
             }
@@ -218,6 +223,7 @@ mod tests {
             )
         };
         assert!(all_checked(&csv("UP,L7OK", "DOWN,L7STS")).is_ok());
+        assert!(all_checked(&(csv("UP,L7OK", "NOLB,L7OKC") + "primary,pgctl:hold,no check,,\n")).is_ok());
         assert!(all_checked(&csv("DOWN,L4CON", "DOWN,L7STS")).is_ok());
         assert!(all_checked(&csv("UP,L7OK", "UP 1/2,L7STS")).is_err());
         assert!(all_checked(&csv("UP,INI", "UP,INI")).is_err());
@@ -237,6 +243,8 @@ mod tests {
             text.matches("server x1 127.0.0.1:6001 check port 6002").count(),
             2
         );
+        assert!(text.contains("server pgctl:hold 127.0.0.1:1 backup"));
+        assert!(text.contains("check port 6002 tcp-ut 10s"));
         for gone in ["10.0.0.", ":5000", ":5001\n", "/run/haproxy"] {
             assert!(
                 !text.lines().any(|l| !l.starts_with('#') && l.contains(gone)),

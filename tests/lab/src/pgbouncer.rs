@@ -40,7 +40,7 @@ impl Pgbouncer {
             "listen_addr" => format!("listen_addr = {}", host.ip()),
             "listen_port" => format!("listen_port = {port}"),
             // Everybody is let in here, as on the servers.
-            "auth_type" => "auth_type = any\nadmin_users = pgctl\nunix_socket_dir =".to_owned(),
+            "auth_type" => "auth_type = any\nunix_socket_dir =".to_owned(),
             "auth_file" => String::new(),
             _ => line.to_owned(),
         };

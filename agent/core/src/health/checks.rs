@@ -1,11 +1,12 @@
 //! The conditions behind each status code, as reasons with ids of their own.
 
+use super::last_known::Streaming;
 use super::{Endpoint, HealthSnapshot, Instants, Query};
 use crate::cluster::MemberKind;
 use crate::pg::Lsn;
 use crate::reason::Reason;
 use crate::units::{Size, Span};
-use crate::view::{PrimaryView, Server, StandbyView};
+use crate::view::{Server, StandbyView};
 use std::time::Duration;
 
 /// A look at the server, or a turn of the loop, older than this is no longer believed: 3 s, or the length of the lease
@@ -14,6 +15,9 @@ pub const PROBE_MAX_AGE: Duration = Duration::from_secs(3);
 
 /// `/primary` turns 503 this part of the lease before its end (one tenth): a client that is told yes still gets there.
 pub const LEASE_MARGIN_PART: u32 = 10;
+
+/// How long a standby stays eligible for readers without streaming, during a change of primary.
+const READER_GRACE: Duration = Duration::from_secs(30);
 
 type Check = Result<(), Reason>;
 
@@ -132,7 +136,7 @@ impl<'a> Facts<'a> {
                 "the synchronous set has not yet confirmed a write in this epoch",
             ));
         }
-        if self.running_primary()?.read_only {
+        if self.primary_is_read_only()? {
             return Err(shut("server-takes-writes", "default_transaction_read_only is on"));
         }
         Ok(())
@@ -181,13 +185,40 @@ impl<'a> Facts<'a> {
         }
     }
 
-    fn running_primary(&self) -> Result<&'a PrimaryView, Reason> {
+    /// Only for a lease holder that has committed in this epoch. A slow or rejected probe does not show that clients are
+    /// affected, and they have no other node to use. If the server is hung, the agent fences it.
+    fn primary_is_read_only(&self) -> Result<bool, Reason> {
         match self.fresh_server()? {
-            Server::Primary(primary) => Ok(primary),
+            Server::Primary(primary) => Ok(primary.read_only),
+            Server::Unresponsive { .. } => Ok(self.snapshot.last_known.read_only),
             other => Err(shut(
                 "server-is-primary",
                 format!("the server is {}", condition(other)),
             )),
+        }
+    }
+
+    /// The standby's last streaming state, while a change of primary can explain an interruption.
+    fn reader_grace(&self) -> Option<Streaming> {
+        let state = &self.snapshot.state;
+        let last = self.snapshot.last_known.streaming?;
+        let report = state
+            .holder
+            .and_then(|holder| self.snapshot.view.reports.get(&holder));
+        let same_primary_serves = report.is_some_and(|(at, report)| {
+            at.since(last.at) > self.max_age()
+                && report
+                    .holder
+                    .is_some_and(|held| held.epoch == last.epoch && held.gate_open)
+                && self.holder_end().is_some()
+        });
+        (!same_primary_serves && self.now.mono.since(last.at) <= READER_GRACE).then_some(last)
+    }
+
+    fn streams_for_readers(&self, standby: &StandbyView) -> Check {
+        match self.reader_grace() {
+            Some(_) => Ok(()),
+            None => streams(standby),
         }
     }
 
@@ -217,7 +248,7 @@ impl<'a> Facts<'a> {
             ));
         }
         if query.streaming {
-            streams(standby)?;
+            self.streams_for_readers(standby)?;
         }
         self.near_enough(standby, query.lag_bytes, query.by_received)
     }
@@ -279,7 +310,7 @@ impl<'a> Facts<'a> {
             return Err(not_primary);
         }
         let standby = self.standby()?;
-        streams(standby)?;
+        self.streams_for_readers(standby)?;
         let bound = query
             .lag_bytes
             .unwrap_or(self.snapshot.state.settings.max_lag_bytes);
@@ -312,7 +343,8 @@ impl<'a> Facts<'a> {
         } else {
             standby.replay
         };
-        match self.primary_end(standby) {
+        let last_end = self.reader_grace().map(|last| last.upstream_end);
+        match self.primary_end(standby).or(last_end) {
             None => Err(shut(
                 ID,
                 "replication lag is unknown: the primary has not reported its WAL position",

@@ -10,6 +10,7 @@
 mod body;
 mod checks;
 mod endpoint;
+mod last_known;
 mod metrics;
 mod page;
 mod patroni_metrics;
@@ -20,6 +21,7 @@ mod tests;
 
 pub use checks::{LEASE_MARGIN_PART, PROBE_MAX_AGE};
 pub use endpoint::Endpoint;
+pub use last_known::LastKnown;
 pub use query::{BadParameter, Query};
 
 use crate::cluster::ClusterState;
@@ -69,6 +71,8 @@ pub struct HealthSnapshot {
     pub state: Arc<ClusterState>,
     /// The newest look at this node's own PostgreSQL; `None` on a witness, and before the first look.
     pub probe: Option<Probe>,
+    /// Facts from the probes before that one.
+    pub last_known: LastKnown,
     /// This node's side of the lease, where it holds one.
     pub lease: Option<HeldLease>,
     /// A row of this node's epoch is acknowledged by the synchronous set: clients may be let in.

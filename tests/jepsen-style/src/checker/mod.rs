@@ -8,6 +8,7 @@ pub mod append;
 pub mod bank;
 pub mod bound;
 pub mod one_writer;
+pub mod overload;
 pub mod recovery;
 pub mod register;
 pub mod set;

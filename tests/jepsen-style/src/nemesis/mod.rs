@@ -7,6 +7,7 @@ mod machine;
 mod make;
 mod network;
 mod operator;
+pub mod overload;
 mod process;
 mod schedule;
 mod whom;

@@ -14,7 +14,7 @@ pub use report::print;
 pub use summary::Summary;
 
 use crate::checker::{Nanos, Outcome};
-use crate::nemesis::{Clocks, Disks, Fault, Machine, Made, Nemesis, Rest, Step, schedule};
+use crate::nemesis::{Clocks, Disks, Fault, Machine, Made, Nemesis, Rest, Step, overload, schedule};
 use crate::rng::Rng;
 use crate::workload::{Kind, Last, Live, Route, prepare, read_last};
 use anyhow::{Context, Result, bail, ensure};
@@ -63,11 +63,29 @@ pub async fn run(options: &Options) -> Result<Summary> {
     let (mut nemesis, faults) = set_up(options, &mut skipped).await?;
     let (routes, _haproxy) = routes(&nemesis.cluster, &mut skipped).await?;
     let mut rng = Rng::new(seed);
-    let steps = schedule(rng.fork(), faults);
+    let schedule_rng = rng.fork();
     let run_from = Mono::now().nanos();
     let clients = Clients::start(&kinds, &routes, options.time, rng);
     first_traffic(&clients).await?;
-    let made = torment(options, &mut nemesis, &clients.live, steps, run_from).await?;
+    let (made, overloaded) = if options.overload() {
+        let at = Mono::now().nanos();
+        let seen = Box::pin(overload::run(&nemesis.cluster, Duration::from_secs(options.time))).await?;
+        let made = Made {
+            step: 1,
+            fault: overload::NAME,
+            target: "all nodes".to_owned(),
+            at,
+            undone: Mono::now().nanos(),
+            note: None,
+        };
+        (vec![made], Some(seen))
+    } else {
+        let steps = schedule(schedule_rng, faults);
+        (
+            torment(options, &mut nemesis, &clients.live, steps, run_from).await?,
+            None,
+        )
+    };
     let healed = Mono::now().nanos();
     let budget = Duration::from_secs(options.budget);
     if !nemesis.wait_for_write(&clients.live, budget).await? {
@@ -99,7 +117,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         epochs: told(&nemesis.cluster, &["history", "-o", "json"]).await,
         max_lag_bytes: max_lag_bytes(&nemesis.cluster).await,
     };
-    let findings = verdict::judge(options, &kinds, &story);
+    let mut findings = verdict::judge(options, &kinds, &story);
     for finding in &findings {
         // These two checkers judge availability, which a busy machine can affect. All others judge safety.
         if finding.outcome == Outcome::Violated && !["recovery", "the run itself"].contains(&finding.checker)
@@ -107,6 +125,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
             lab::forbid_retry(format!("{finding:?}"));
         }
     }
+    findings.extend(overloaded.map(|seen| crate::checker::overload::check(&seen, &story.epochs)));
     let mut summary = summary::make(options, seed, &story, findings, began.elapsed());
     if !summary.held || options.keep {
         let kept = evidence::keep(options, seed, &nemesis.cluster, &story, &summary).await?;
@@ -140,7 +159,12 @@ async fn set_up(options: &Options, skipped: &mut Vec<(String, String)>) -> Resul
         // Sessions that wait for standbys are left behind by clients that gave up.
         .parameter("max_connections", "300")
         .build()?;
-    let disks = disks(&mut cluster, skipped);
+    // The disk images are in memory, and overload needs a real disk.
+    let disks = if options.overload() {
+        Disks::default()
+    } else {
+        disks(&mut cluster, skipped)
+    };
     let clocks = Clocks::prepare(&mut cluster).unwrap_or_else(|why| {
         skipped.push(("shifted clocks".to_owned(), format!("{why:#}")));
         Clocks::default()
@@ -149,10 +173,12 @@ async fn set_up(options: &Options, skipped: &mut Vec<(String, String)>) -> Resul
         sabotage(&mut cluster, rules);
     }
     let primary = Nemesis::first_sync(&mut cluster).await?;
-    // Faults come faster here than anything that the pause is for.
-    cluster
-        .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
-        .await?;
+    if !options.overload() {
+        // Faults come faster here than anything that the pause is for.
+        cluster
+            .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
+            .await?;
+    }
     let machine = Machine::of(&cluster, &disks, clocks.are_there(), &options.mode);
     let chosen = faults.into_iter().filter(|fault| match fault.lacks(&machine) {
         Some(what) => {
@@ -162,7 +188,10 @@ async fn set_up(options: &Options, skipped: &mut Vec<(String, String)>) -> Resul
         None => true,
     });
     let chosen: Vec<Fault> = chosen.collect();
-    ensure!(!chosen.is_empty(), "no fault is left to be made: {skipped:?}");
+    ensure!(
+        options.overload() || !chosen.is_empty(),
+        "no fault is left to be made: {skipped:?}"
+    );
     let primary = cluster.node(&primary).pg_address()?;
     prepare(primary, clients::keys(options.time), options.local_commits).await?;
     let nemesis = Nemesis::new(cluster, machine, disks, clocks, &options.profile);

@@ -1,6 +1,6 @@
 //! What a run is to be.
 
-use crate::nemesis::{Fault, choose};
+use crate::nemesis::{Fault, choose, overload};
 use crate::workload::Kind;
 use anyhow::{Result, bail};
 use clap::Parser;
@@ -31,7 +31,7 @@ pub struct Options {
     /// What the schedule is made from; any number by default
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Faults and families of faults, separated by commas
+    /// Faults and families of faults, separated by commas; or overload, which is not part of all
     #[arg(long, value_delimiter = ',', default_value = "all")]
     pub nemeses: Vec<String>,
     /// set, register, append, bank, read-after-write, procedure, or all
@@ -78,11 +78,22 @@ impl Options {
         }
     }
 
+    /// Whether the overload scenario replaces the fault schedule.
+    pub fn overload(&self) -> bool {
+        self.nemeses.iter().any(|name| name == overload::NAME)
+    }
+
     /// The chosen faults.
     ///
     /// # Errors
     /// `--nemeses` names one that does not exist.
     pub fn faults(&self) -> Result<Vec<Fault>> {
+        if self.overload() {
+            if self.nemeses.len() > 1 {
+                bail!("--nemeses: cannot combine overload with faults");
+            }
+            return Ok(Vec::new());
+        }
         choose(&self.nemeses).or_else(|why| bail!("--nemeses: {why}"))
     }
 
@@ -143,6 +154,7 @@ mod tests {
         assert_eq!(options.shape().ok(), Some((3, 0)));
         assert_eq!(options.faults().expect("all").len(), Fault::ALL.len());
         assert_eq!(options.kinds().expect("all"), Kind::ALL);
+        assert!(!options.overload());
         assert_eq!(options.time, 600);
     }
 
@@ -150,6 +162,7 @@ mod tests {
     fn what_does_not_exist_is_refused() {
         assert!(parsed(&["--nodes", "4"]).shape().is_err());
         assert!(parsed(&["--nemeses", "meteor"]).faults().is_err());
+        assert!(parsed(&["--nemeses", "overload,kill"]).faults().is_err());
         assert!(parsed(&["--workloads", "set,game"]).kinds().is_err());
     }
 

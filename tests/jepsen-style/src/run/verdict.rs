@@ -72,10 +72,19 @@ pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
     findings
 }
 
+/// The seconds of normal traffic that a run must contain. Overload deliberately starves clients and delays replay.
+fn traffic_seconds(options: &Options) -> u64 {
+    if options.overload() {
+        options.time.div_ceil(20)
+    } else {
+        options.time
+    }
+}
+
 /// The looks at standbys, of which there must be enough that had to show something.
 fn read_after_write(options: &Options, story: &Story) -> Finding {
     let mut finding = stale::check(&story.history.looks);
-    let needed = options.time / 2;
+    let needed = traffic_seconds(options) / 2;
     if finding.looked_at < needed {
         finding.violated(format!(
             "too few looks at standbys that had come so far to show anything: {}, {needed} are needed",
@@ -90,7 +99,7 @@ fn the_run_itself(options: &Options, kinds: &[Kind], story: &Story) -> Finding {
     let mut finding = Finding::new("the run itself", story.made.len() as u64);
     for kind in kinds {
         let acked = story.history.acked_of.get(kind.name()).copied().unwrap_or(0);
-        let needed = 2 * options.time;
+        let needed = 2 * traffic_seconds(options);
         if acked < needed {
             finding.violated(format!(
                 "too little traffic to show anything: {acked} calls of {} were acknowledged, {needed} are needed",

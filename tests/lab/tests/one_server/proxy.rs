@@ -3,18 +3,22 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use crate::plain::Plain;
-use anyhow::Result;
-use lab::{Backend, DEADLINE, Haproxy, Lab, Mono, Target, Writer, WriterOptions, sql, wait_until};
+use anyhow::{Result, ensure};
+use lab::{Backend, DEADLINE, Haproxy, Lab, sql, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_postgres::NoTls;
 
 /// Answers `/primary` with 200 while `primary` is set, `/replica` while it is not.
-async fn health(primary: Arc<AtomicBool>) -> Result<SocketAddr> {
+async fn health(primary: Arc<AtomicBool>) -> Result<(SocketAddr, JoinHandle<()>)> {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
     let address = listener.local_addr()?;
-    tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let mut stream = BufReader::new(stream);
             let mut request = String::new();
@@ -27,62 +31,56 @@ async fn health(primary: Arc<AtomicBool>) -> Result<SocketAddr> {
             let _ = stream.get_mut().write_all(answer.as_bytes()).await;
         }
     });
-    Ok(address)
+    Ok((address, task))
 }
 
 #[tokio::test]
-async fn clients_move_with_the_primary_and_old_sessions_are_cut() -> Result<()> {
+async fn connections_wait_for_a_primary_and_sessions_end_only_on_a_dead_node() -> Result<()> {
+    const PORT: &str = "SELECT inet_server_port()";
     let lab = Lab::new()?;
     let (a, b) = (Plain::new(&lab, "a").await?, Plain::new(&lab, "b").await?);
     let roles = [Arc::new(AtomicBool::new(true)), Arc::new(AtomicBool::new(false))];
-    let mut backends = Vec::new();
+    let (mut backends, mut agents) = (Vec::new(), Vec::new());
     for (server, role) in [&a, &b].into_iter().zip(&roles) {
-        Writer::prepare(server.address).await?;
+        let (http, agent) = health(Arc::clone(role)).await?;
+        agents.push(agent);
         backends.push(Backend {
             name: server.host.name().to_owned(),
             postgres: server.address,
-            http: health(Arc::clone(role)).await?,
+            http,
         });
     }
     let proxy = Haproxy::start(&lab, &backends).await?;
-    // A session that asks nothing, and must be cut all the same.
-    let (idle, connection) = wait_until("the primary is found", DEADLINE, || async {
-        Ok(sql::config(proxy.read_write)
-            .connect(tokio_postgres::NoTls)
-            .await?)
-    })
-    .await?;
-    let cut = tokio::spawn(connection);
-    let writer = Writer::start(Target::One(proxy.read_write), WriterOptions::default());
-    writer.wait_for_acks(50, DEADLINE).await?;
-    assert_eq!(
-        writer.last_ack().map(|ack| ack.server),
-        Some(a.address),
-        "seen through the proxy"
-    );
+    let config = sql::config(proxy.read_write);
+    let (session, connection) = config.connect(NoTls).await?;
+    let closed = tokio::spawn(connection);
 
     roles[0].store(false, Ordering::Relaxed);
-    roles[1].store(true, Ordering::Relaxed);
-    let moved = Mono::now();
-    wait_until("the other one acknowledges", DEADLINE, || async {
-        match writer.last_ack() {
-            Some(ack) if ack.server == b.address => Ok(()),
-            other => anyhow::bail!("{other:?}"),
-        }
+    let held = wait_until("a new connection is held", DEADLINE, || async {
+        let mut attempt = Box::pin(config.connect(NoTls));
+        let pending = timeout(Duration::from_secs(2), &mut attempt).await.is_err();
+        ensure!(pending, "the connection was accepted or rejected");
+        Ok(attempt)
     })
     .await?;
-    assert!(
-        cut.await?.is_err() || idle.is_closed(),
-        "the idle session should have been cut"
-    );
-    let history = writer.stop().await;
-    let last_of_old = history.last_ack_of(a.address).map(|ack| ack.acked);
-    let first_of_new = history
-        .first_ack_after(moved, Some(b.address))
-        .map(|ack| ack.acked);
-    assert!(last_of_old < first_of_new, "{last_of_old:?} {first_of_new:?}");
+    roles[1].store(true, Ordering::Relaxed);
+    let (client, connection) = held.await?;
+    tokio::spawn(connection);
+    let port: i32 = client.query_one(PORT, &[]).await?.get(0);
+    assert_eq!(port, i32::from(b.address.port()));
+    wait_until("readers reach the former primary", DEADLINE, || async {
+        ensure!(sql::value(proxy.read_only, PORT).await? == a.address.port().to_string());
+        Ok(())
+    })
+    .await?;
 
-    let standby = sql::value(proxy.read_only, "SELECT inet_server_port()").await?;
-    assert_eq!(standby, a.address.port().to_string());
+    // A 503 terminates no session, but an agent that stays unreachable does.
+    session.batch_execute(PORT).await?;
+    agents[0].abort();
+    assert!(
+        timeout(DEADLINE, closed).await.is_ok(),
+        "the session is still open"
+    );
+    client.batch_execute(PORT).await?;
     Ok(())
 }

@@ -1,4 +1,5 @@
 mod bodies;
+mod interruptions;
 mod rig;
 
 use crate::cluster::Pause;

@@ -6,6 +6,7 @@
     reason = "the table on standard output is what this program is for"
 )]
 
+mod busy;
 mod conditions;
 mod footprint;
 mod health_load;
@@ -123,6 +124,12 @@ async fn compare(args: &Args) -> Result<()> {
         settle: Duration::from_secs(args.settle),
         rounds: args.rounds,
         pgbench: args.pgbench.map(|rate| Pgbench::beside(&postgres, rate)),
+        postgres: postgres.clone(),
+    };
+    let wal_level = if args.scenarios.contains(&scenarios::Scenario::Busy) {
+        "logical"
+    } else {
+        "replica"
     };
     let mut conditions = conditions::Conditions::here(&postgres, patroni.as_deref(), args.runs);
     conditions.rounds = args.rounds;
@@ -140,7 +147,13 @@ async fn compare(args: &Args) -> Result<()> {
                         _ => "default",
                     };
                     one(
-                        Ours::new(&lab, &postgres, timing, *contestant != Contestant::PgctlOpen)?,
+                        Ours::new(
+                            &lab,
+                            &postgres,
+                            timing,
+                            wal_level,
+                            *contestant != Contestant::PgctlOpen,
+                        )?,
                         *contestant,
                         &plan,
                         &mut samples,
@@ -157,7 +170,7 @@ async fn compare(args: &Args) -> Result<()> {
                         patroni::Timing::Tightest
                     };
                     one(
-                        Patroni::new(&lab, &postgres, programs, timing)?,
+                        Patroni::new(&lab, &postgres, programs, timing, wal_level)?,
                         *contestant,
                         &plan,
                         &mut samples,

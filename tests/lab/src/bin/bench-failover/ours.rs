@@ -19,11 +19,14 @@ impl Ours {
     ///
     /// # Errors
     /// The lab cannot make it.
-    pub fn new(lab: &Lab, postgres: &Path, timing: &str, with_secret: bool) -> Result<Ours> {
-        let builder = Cluster::builder(lab, "bench").postgres(postgres).timing(timing);
+    pub fn new(lab: &Lab, postgres: &Path, timing: &str, wal_level: &str, with_secret: bool) -> Result<Ours> {
+        let builder = Cluster::builder(lab, "bench")
+            .postgres(postgres)
+            .timing(timing)
+            .parameter("wal_level", wal_level);
         let builder = match with_secret {
             true => builder.closed(),
-            false => builder,
+            false => builder.without_secret("the benchmark measures the cost of authentication"),
         };
         Ok(Ours {
             cluster: builder.build()?,

@@ -45,7 +45,13 @@ impl Patroni {
     ///
     /// # Errors
     /// No free ports, or the folders cannot be made.
-    pub fn new(lab: &Lab, postgres: &Path, programs: &Path, timing: Timing) -> Result<Patroni> {
+    pub fn new(
+        lab: &Lab,
+        postgres: &Path,
+        programs: &Path,
+        timing: Timing,
+        wal_level: &str,
+    ) -> Result<Patroni> {
         let port = || Ok::<_, anyhow::Error>(SocketAddr::from((Ipv4Addr::LOCALHOST, lab.port_for(0)?)));
         let etcd_address = port()?;
         let mut nodes = Vec::new();
@@ -60,7 +66,7 @@ impl Patroni {
                 pg,
                 rest,
                 etcd_address,
-                timing,
+                (timing, wal_level),
             );
             fs::write(&config, text).with_context(|| format!("cannot write {}", config.display()))?;
             nodes.push(PatroniNode {
@@ -208,7 +214,11 @@ impl System for Patroni {
         ]);
         let done = command.output().await.context("cannot run patronictl")?;
         let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        if !done.status.success() || !said(&done.stdout).contains("Successfully") {
+        // Patroni stops waiting before a slow promotion completes. The caller waits for the new primary.
+        let accepted = ["Successfully", "status unknown"]
+            .iter()
+            .any(|text| said(&done.stdout).contains(*text));
+        if !done.status.success() || !accepted {
             anyhow::bail!(
                 "patronictl switchover: {}{}",
                 said(&done.stdout),
@@ -255,7 +265,7 @@ fn yaml(
     postgres: SocketAddr,
     rest: SocketAddr,
     etcd: SocketAddr,
-    timing: Timing,
+    (timing, wal_level): (Timing, &str),
 ) -> String {
     let timing = match timing {
         Timing::Default => "ttl: 30\n    loop_wait: 10\n    retry_timeout: 10",
@@ -276,6 +286,8 @@ bootstrap:
     {timing}
     synchronous_mode: quorum
     synchronous_node_count: 1
+    ignore_slots:
+      - name: bench
     postgresql:
       use_pg_rewind: true
       use_slots: true
@@ -283,6 +295,7 @@ bootstrap:
         shared_buffers: 32MB
         max_connections: 50
         max_wal_size: 256MB
+        wal_level: {wal_level}
   initdb:
     - encoding: UTF8
     - locale: C.UTF-8

@@ -1,5 +1,6 @@
 //! What is done to a system, and what is measured meanwhile.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -10,12 +11,14 @@ use nix::sys::signal::Signal;
 use crate::pgbench::Pgbench;
 use crate::sample::Samples;
 use crate::system::System;
-use crate::{footprint, health_load};
+use crate::{busy, footprint, health_load};
 
 /// How long anything may take before a run is given up: the slowest known takes well below a minute.
 const PATIENCE: Duration = Duration::from_secs(180);
 /// Rows acknowledged before and after a fault, so that it hits clients in full swing.
 const SWING: u64 = 200;
+/// Transactions per second in the busy scenario, unless `--pgbench` is given.
+const BUSY_RATE: u32 = 200;
 
 /// One thing to do to a system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -32,6 +35,8 @@ pub enum Scenario {
     NodeKill,
     /// SIGSTOP to the primary's agent, while its server goes on.
     AgentFrozen,
+    /// Switchover and node kill under pgbench, without and with standby reports and a logical consumer.
+    Busy,
 }
 
 /// What is to be run.
@@ -47,6 +52,8 @@ pub struct Plan {
     pub rounds: u32,
     /// A load beside the measured clients.
     pub pgbench: Option<Pgbench>,
+    /// The directory of the PostgreSQL binaries.
+    pub postgres: PathBuf,
 }
 
 /// Starts the system from nothing and runs the plan.
@@ -104,14 +111,15 @@ async fn one<S: System>(
         Scenario::Health => {
             health_load::measure(system.health()[in_sync(system).await?], system, samples).await
         }
-        Scenario::Switchover => switchover(system, samples).await,
+        Scenario::Switchover => switchover("switchover", system, samples).await.map(drop),
+        Scenario::Busy => Box::pin(compare_busy(system, plan, samples)).await,
         Scenario::PostmasterKill => {
             settle(system, plan).await?;
             postmaster_kill(system, samples).await
         }
         Scenario::NodeKill => {
             settle(system, plan).await?;
-            node_kill(system, samples).await
+            node_kill("node kill", system, samples).await.map(drop)
         }
         Scenario::AgentFrozen => {
             settle(system, plan).await?;
@@ -130,7 +138,49 @@ async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
     in_sync(system).await.map(drop)
 }
 
-async fn switchover<S: System>(system: &mut S, samples: &mut Samples) -> Result<()> {
+/// Measures each change of primary twice under the same pgbench load, and reports the difference.
+async fn compare_busy<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) -> Result<()> {
+    let servers = system.servers();
+    let primary = servers[in_sync(system).await?];
+    let _load = match plan.pgbench {
+        Some(_) => None,
+        None => Some(
+            Pgbench::beside(&plan.postgres, BUSY_RATE)
+                .start(&servers, primary)
+                .await?,
+        ),
+    };
+    for (name, planned) in [("node kill", false), ("switchover", true)] {
+        settle(system, plan).await?;
+        let baseline = change_primary(planned, &format!("pgbench {name}"), system, samples).await?;
+        let primary = servers[in_sync(system).await?];
+        let clients = busy::start(&plan.postgres, &servers, primary, Box::pin(settle(system, plan))).await;
+        let gap = match clients {
+            Ok(_clients) => change_primary(planned, &format!("busy {name}"), system, samples).await,
+            Err(error) => Err(error),
+        };
+        let cleaned = busy::clean_up(&servers).await;
+        samples.add(&format!("busy {name}: added write gap"), "ms", gap? - baseline);
+        cleaned?;
+    }
+    Ok(())
+}
+
+/// Returns the write gap in milliseconds.
+async fn change_primary<S: System>(
+    planned: bool,
+    label: &str,
+    system: &mut S,
+    samples: &mut Samples,
+) -> Result<f64> {
+    if planned {
+        switchover(label, system, samples).await
+    } else {
+        node_kill(label, system, samples).await
+    }
+}
+
+async fn switchover<S: System>(label: &str, system: &mut S, samples: &mut Samples) -> Result<f64> {
     let old = in_sync(system).await?;
     let writer = in_full_swing(system).await?;
     let ordered = Mono::now();
@@ -145,13 +195,11 @@ async fn switchover<S: System>(system: &mut S, samples: &mut Samples) -> Result<
     .await?;
     writer.wait_for_acks(SWING, PATIENCE).await?;
     let history = writer.stop().await;
-    samples.add(
-        "switchover: write gap",
-        "ms",
-        ms(history.longest_gap(ordered).length()),
-    );
-    samples.add("switchover: command", "ms", ms(ended.since(ordered)));
-    judge("switchover", system, new, &history, samples).await
+    let gap = ms(history.longest_gap(ordered).length());
+    samples.add(&format!("{label}: write gap"), "ms", gap);
+    samples.add(&format!("{label}: command"), "ms", ms(ended.since(ordered)));
+    judge(label, system, new, &history, samples).await?;
+    Ok(gap)
 }
 
 async fn postmaster_kill<S: System>(system: &mut S, samples: &mut Samples) -> Result<()> {
@@ -170,7 +218,7 @@ async fn postmaster_kill<S: System>(system: &mut S, samples: &mut Samples) -> Re
     judge("postmaster kill", system, new, &history, samples).await
 }
 
-async fn node_kill<S: System>(system: &mut S, samples: &mut Samples) -> Result<()> {
+async fn node_kill<S: System>(label: &str, system: &mut S, samples: &mut Samples) -> Result<f64> {
     let old = in_sync(system).await?;
     let writer = in_full_swing(system).await?;
     let cut = system.power_off(old)?;
@@ -180,17 +228,15 @@ async fn node_kill<S: System>(system: &mut S, samples: &mut Samples) -> Result<(
     system.power_on(old).await?;
     let new = in_sync(system).await?;
     samples.add(
-        "node kill: back in sync after power-on",
+        &format!("{label}: back in sync after power-on"),
         "ms",
         ms(Mono::now().since(restored)),
     );
     let history = writer.stop().await;
-    samples.add(
-        "node kill: write gap",
-        "ms",
-        ms(history.longest_gap_between(cut, gap_end).length()),
-    );
-    judge("node kill", system, new, &history, samples).await
+    let gap = ms(history.longest_gap_between(cut, gap_end).length());
+    samples.add(&format!("{label}: write gap"), "ms", gap);
+    judge(label, system, new, &history, samples).await?;
+    Ok(gap)
 }
 
 /// Some clients stay with the old primary whatever happens, others look for a writable server as usual.
