@@ -39,6 +39,22 @@ pub fn run_this_thread_first() {
     }
 }
 
+/// Gives this thread a larger share of a saturated processor, so that Raft and the health checks stay on time. Threads
+/// and processes that it starts, PostgreSQL included, get the normal priority. Only the first call has an effect.
+#[allow(unsafe_code)]
+pub fn raise_thread_priority() {
+    const NICE: libc::c_int = -15;
+    thread_local! {
+        static RAISED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    }
+    if !RAISED.replace(true) && schedule(libc::SCHED_OTHER, 0).is_ok() {
+        // SAFETY: the call takes only numbers; on Linux, 0 names the calling thread.
+        if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) } != 0 {
+            tracing::debug!("could not raise the thread's priority");
+        }
+    }
+}
+
 /// While it lives, a thread that runs first takes turns with all others: for what may take long, and must not keep those from
 /// their work that it waits for.
 pub struct Turns {

@@ -191,6 +191,9 @@ pub struct NodeReport {
     pub applied: u64,
     /// The switchover for which the holder has made its checkpoint.
     pub prepared_for: Option<crate::ids::RequestId>,
+    /// What the holder is doing to prepare the current switchover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preparation: Option<Preparation>,
     /// The order of restarts in whose turn its server was started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarted: Option<Restarted>,
@@ -216,6 +219,16 @@ pub struct NodeReport {
     /// How much of the Raft log has taken effect; `None` from agents that do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
+}
+
+/// A primary's work before a switchover. While it reports this, the primary enforces the deadline itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preparation {
+    pub request: crate::ids::RequestId,
+    /// The first checkpoint is running. It may take any time while it makes progress.
+    pub checkpointing: bool,
+    /// What the switchover is waiting for.
+    pub obstacle: String,
 }
 
 /// How much of the Raft log has taken effect, so that a command can wait until its result is visible.

@@ -30,8 +30,17 @@ pub struct Vitals {
     pub crashes: u32,
     /// How long ago the last of them was, milliseconds.
     pub crashed_ms_ago: Option<u64>,
-    /// How often this agent has lately ended its server because it hung.
+    /// Unused. Agents of versions 0.1 and 0.2 reject a report without it.
     pub hangs: u32,
+    /// For how long the postmaster has been unable to run.
+    #[serde(default)]
+    pub postmaster: Pulse,
+    /// When an application's query was last seen to run or finish; `None` if none was.
+    #[serde(default)]
+    pub client_served_ms_ago: Option<u64>,
+    /// When the WAL was last seen to grow, here or on a standby; `None` if it was not.
+    #[serde(default)]
+    pub wal_advanced_ms_ago: Option<u64>,
 }
 
 /// One probe: how long it has been without an answer.
@@ -143,6 +152,29 @@ impl Vitals {
         slowest
     }
 
+    /// For how long there has been evidence that the server serves no one, milliseconds: nothing answers and no WAL is
+    /// written, or no connection can be accepted and no open one is in use. A failing login alone is no such evidence.
+    #[must_use]
+    pub fn serves_no_one_ms(&self) -> u64 {
+        let silent = self.kept.silent_ms.min(self.fresh.silent_ms);
+        let silent = silent.min(self.wal_advanced_ms_ago.unwrap_or(u64::MAX));
+        let unreachable = self.postmaster.silent_ms.min(self.fresh.silent_ms);
+        silent
+            .max(unreachable)
+            .min(self.client_served_ms_ago.unwrap_or(u64::MAX))
+    }
+
+    /// For how long `disk` has stalled with no sign that the server can still use it, milliseconds.
+    #[must_use]
+    pub fn stalled_ms(&self, disk: &Disk) -> u64 {
+        let used = if disk.wal {
+            self.wal_advanced_ms_ago
+        } else {
+            self.client_served_ms_ago
+        };
+        disk.pulse.silent_ms.min(used.unwrap_or(u64::MAX))
+    }
+
     /// Whether every probe has its answer, or has not waited for long.
     #[must_use]
     pub fn are_in_time(&self) -> bool {
@@ -168,7 +200,8 @@ impl Vitals {
             .disks
             .iter()
             .all(|disk| !disk.pulse.is_late() && disk.has_room(reserve));
-        let answers = !self.kept.is_late() && !self.fresh.is_late();
+        // A slow or blocked login does not count: it may wait for a lock that only a promotion releases.
+        let answers = !self.kept.is_late() && !self.postmaster.is_late();
         disks_well && answers && !self.crash_loops()
     }
 }

@@ -6,6 +6,7 @@ use super::{milliseconds, refusal, visibility};
 use crate::ports::{Consensus, Overview};
 use agent_core::cluster::{Cause, ClusterState, SwitchoverPhase};
 use agent_core::ids::{Epoch, NodeId, RequestId};
+use agent_core::view::Server;
 use proto::control as wire;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -73,10 +74,38 @@ pub(super) fn follow(service: &ControlService, watched: Watched) -> ProgressStre
             .switchover_deadline_ms
             .saturating_mul(2);
         let deadline = Duration::from_millis(deadline).saturating_add(PATIENCE);
+        // A checkpoint or a promotion may take any time. The agents end those that stall.
+        let overdue = async {
+            loop {
+                tokio::time::sleep(deadline).await;
+                let state = consensus.state();
+                let promoting = state.epoch > watched.epoch && state.promotion.is_none();
+                let reports = overview.view();
+                let holder = state
+                    .holder
+                    .filter(|holder| overview.report_age(*holder).is_some_and(|age| age < PATIENCE));
+                let working = holder
+                    .and_then(|holder| reports.reports.get(&holder))
+                    .is_some_and(|(_, report)| {
+                        let replays = report
+                            .pg
+                            .as_ref()
+                            .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
+                        report.preparation.is_some()
+                            || (promoting
+                                && replays
+                                && report.holder.is_some_and(|held| !held.left.is_zero()))
+                    });
+                if !working {
+                    break;
+                }
+            }
+        };
         let work = tell_stages(consensus.as_ref(), overview.as_ref(), &watched, began, &tell);
         tokio::select! {
             () = tell.closed() => {}
-            ended = tokio::time::timeout(deadline, work) => if ended.is_err() {
+            () = work => {}
+            () = overdue => {
                 let waited = began.elapsed().as_secs();
                 let text = format!("request {} has not finished after {waited} s", watched.request);
                 // Fails only if nobody listens any more.

@@ -357,16 +357,24 @@ async fn check_epoch(
     reached: Lsn,
     evidence: &mut Evidence,
 ) -> Result<(), String> {
-    if server
-        .value("SELECT to_regclass('pgctl.epochs') IS NOT NULL")
-        .await?
-        != "t"
-    {
+    let sequence = |name: &str| format!("pg_sequence_last_value(to_regclass('pgctl.{name}'))");
+    let mut sources = format!(
+        "SELECT {} AS epoch, to_timestamp({} / 1e6) AS at",
+        sequence("epoch"),
+        sequence("epoch_unix_us")
+    );
+    // Versions 0.1 and 0.2 write a table.
+    let table = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.epochs') AND relkind = 'r'";
+    if server.value(table).await? == "1" {
+        sources.push_str(" UNION ALL SELECT epoch, at FROM pgctl.epochs");
+    }
+    let newest = format!(
+        "SELECT concat(epoch, ' ', at) FROM ({sources}) epochs WHERE epoch IS NOT NULL ORDER BY epoch DESC LIMIT 1"
+    );
+    let rows = server.rows(&newest).await?;
+    if rows.is_empty() {
         return Ok(());
     }
-    let rows = server
-        .rows("SELECT epoch || ' ' || at FROM pgctl.epochs ORDER BY epoch DESC LIMIT 1")
-        .await?;
     if let Some((epoch, at)) = rows.first().and_then(|row| row.split_once(' ')) {
         evidence.newest_epoch = epoch.to_owned();
         evidence.newest_epoch_at = at.to_owned();
@@ -374,14 +382,14 @@ async fn check_epoch(
     let found: u64 = evidence.newest_epoch.parse().unwrap_or(0);
     match (archive.sight)().promotion {
         Some((epoch, lsn)) if lsn <= reached && found < epoch => Err(format!(
-            "restored table \"pgctl.epochs\" has no row for epoch {epoch}, written before {lsn}; its latest \
+            "the restored database has no record of epoch {epoch}, written before {lsn}; its latest \
              epoch is {found}"
         )),
         _ => Ok(()),
     }
 }
 
-/// How recent is what came out. The agent's probe of commits (`pgctl.pulse`) leaves a row each second on a primary, whatever clients do.
+/// How recent is what came out. The agent's probe of commits records the time each second on a primary, whatever clients do.
 async fn find_newest_commit(server: &Server, evidence: &mut Evidence) -> Result<(), String> {
     // A view of that name could run somebody's functions.
     let there = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
@@ -389,6 +397,10 @@ async fn find_newest_commit(server: &Server, evidence: &mut Evidence) -> Result<
         let canary = "SELECT (extract(epoch FROM max(at)) * 1000)::bigint FROM pgctl.pulse";
         evidence.canary_unix_ms = server.value(canary).await?.parse().ok();
     }
+    let pulse = "SELECT concat(pg_sequence_last_value(to_regclass('pgctl.pulse_unix_us')) / 1000)";
+    evidence.canary_unix_ms = evidence
+        .canary_unix_ms
+        .max(server.value(pulse).await?.parse().ok());
     let replayed = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
     let replayed: Option<u64> = server.value(replayed).await?.parse().ok();
     evidence.reached_unix_ms = replayed.max(evidence.canary_unix_ms);

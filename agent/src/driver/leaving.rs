@@ -11,9 +11,8 @@ use agent_core::view::Server;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a server may take to shut down: one with much in its buffers has much to write. Then it is killed, by whoever stops the
-/// machine.
-const SHUTDOWN: Duration = Duration::from_secs(300);
+/// How long a shutdown may make no progress before it is left to the system to kill the server.
+const SHUTDOWN: Duration = Duration::from_secs(60);
 /// How long the machine is held up for the others to agree on the next primary once this server has ended: they need it no more.
 const GRANT: Duration = Duration::from_secs(5);
 /// How often the way of a switchover is looked at beside what is told of it.

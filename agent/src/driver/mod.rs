@@ -23,6 +23,7 @@ mod perform;
 mod promoting;
 pub mod publisher;
 mod reinit;
+mod replay_conflicts;
 pub mod reporter;
 mod restoring;
 mod retry_log;
@@ -30,6 +31,7 @@ mod starting;
 mod state_follower;
 mod stonith;
 pub mod supervision;
+mod switchover;
 pub mod wal_backlog;
 pub mod watchman;
 

@@ -20,7 +20,7 @@ use agent_core::pg::Lsn;
 use agent_core::reason::Reason;
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
-use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation, Progress};
+use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation, Preparation, Progress};
 use agent_core::vitals::Vitals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -90,8 +90,6 @@ pub struct ServerSide {
     pub fencer: Fencer,
     /// What the probes last said.
     pub vitals: watch::Sender<Vitals>,
-    /// The newest epoch whose server was ended because it hung.
-    pub hung: watch::Sender<Epoch>,
     /// Held while something is done to the server; guards what its include file is known to say.
     pub(super) hands: tokio::sync::Mutex<Hands>,
     /// Held while the agent archives or removes WAL for the server.
@@ -110,6 +108,8 @@ pub(super) enum Errand {
     LookForBackup,
     MarkConsistent,
     ArchiveHistory,
+    ReplayConflicts,
+    RestoreAgentLines,
     Fence,
 }
 
@@ -126,6 +126,8 @@ impl Errand {
             Errand::LookForBackup => "search for a backup",
             Errand::MarkConsistent => "mark the data directory as consistent",
             Errand::ArchiveHistory => "archive the timeline history",
+            Errand::ReplayConflicts => "terminate the sessions that block replay",
+            Errand::RestoreAgentLines => "restore the agent's lines in the configuration files",
             Errand::Fence => "fence the server",
         }
     }
@@ -163,6 +165,8 @@ pub(super) struct Desk {
     pub history_archived: Option<Epoch>,
     /// How much of the Raft log has taken effect on the server.
     pub progress: Progress,
+    /// How far this primary has prepared a switchover.
+    pub preparation: Option<Preparation>,
     /// The postmaster that this agent has started last.
     pub started: Option<i32>,
     /// An operator has restarted the server, and it has not been started yet.
@@ -226,7 +230,6 @@ impl Node {
                 instance,
                 fencer,
                 vitals: watch::channel(Vitals::default()).0,
-                hung: watch::channel(Epoch(0)).0,
                 hands: Default::default(),
                 wal_backlog: Default::default(),
             }),
@@ -258,6 +261,7 @@ impl Node {
                 promoted: None,
                 history_archived: None,
                 progress: Progress::default(),
+                preparation: None,
                 started: None,
                 restarting: false,
                 errands: BTreeSet::new(),

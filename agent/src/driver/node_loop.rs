@@ -3,13 +3,13 @@
 use super::at_work::{self, AtWork};
 use super::copying;
 use super::node::{Errand, Node, ServerSide};
-use super::perform::errand;
+use super::perform::{errand, restore_agent_lines};
 use super::retry_log::warn_if;
 use crate::fencing::Fenced;
 use crate::neighbours::Moment;
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::{
-    Conf, LOOK_FOR_A_BACKUP, LeaseView, NodeAction, NodeView, SERVER_HANGS, decide, decide_at_work,
+    Conf, LOOK_FOR_A_BACKUP, LeaseView, NodeAction, NodeView, decide, decide_at_work,
 };
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::MonoTime;
@@ -69,6 +69,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             forget_epoch(&node);
         }
         remember(&node, &current, &pg);
+        super::replay_conflicts::resolve(&node, &current, &pg);
+        let is_standby = matches!(pg.server, Server::Standby(_));
         // An agent before this one may have left clients shut out.
         // Nobody was promoted with them, and the epoch that its node may hold still is over.
         let restored = current.restores.running.is_some() && node.desk().memory.restored.is_some();
@@ -82,6 +84,14 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         if doing.is_none() && node.clock.now() >= slots_at {
             slots_at = node.clock.now().plus(SLOTS);
             look_after_slots(&node, server, &current);
+            errand(
+                &node,
+                Errand::RestoreAgentLines,
+                restore_agent_lines(node.clone()),
+            );
+            if is_standby {
+                server.instance.prepare_first_commit();
+            }
         }
         let goes_on = loop {
             tokio::select! {
@@ -192,9 +202,6 @@ fn turn(
             }
         }
     };
-    if decision.rule == SERVER_HANGS {
-        server.hung.send_replace(state.epoch);
-    }
     if let Some(doing) = doing {
         node.desk().explain.clone_from(&decision.reasons);
         if !decision.actions.is_empty() {

@@ -15,14 +15,18 @@ use crate::postgres::{PgError, StopMode};
 use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Command, SyncRule};
 use agent_core::decide::node::{Conf, NodeAction};
-use agent_core::ids::{Epoch, RequestId};
+use agent_core::ids::Epoch;
 use agent_core::view::Upstream;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a server that may not run may take to stop, before it is ended.
-const STOP: Duration = Duration::from_secs(10);
+/// How long a shutdown may make no progress before the server is killed.
+const STOP: Duration = Duration::from_secs(30);
+/// How long the archiver and WAL senders may make no progress after the shutdown checkpoint.
+const EXIT: Duration = Duration::from_secs(15);
+/// How long they may take at all while no node accepts writes.
+const URGENT_EXIT: Duration = Duration::from_secs(2);
 /// How long one attempt to have a command committed may take.
 pub(super) const PROPOSAL: Duration = Duration::from_secs(5);
 /// How long the loop waits for a fence to be done.
@@ -93,7 +97,15 @@ pub(super) async fn perform(
             tracing::info!("restarting the server at an operator's request");
             node.tell(Moment::BeforeRestart).await;
             node.desk().restarting = true;
-            stop(server).await
+            let stopped = stop(server).await;
+            if let Err(error) = &stopped {
+                note(
+                    node,
+                    "shutdown-stalled",
+                    format!("killed the server during its restart: {error}"),
+                );
+            }
+            stopped
         }
         NodeAction::Shutdown { epoch } => shut_down(node, server, epoch).await,
         NodeAction::OpenGate { epoch } => {
@@ -101,7 +113,11 @@ pub(super) async fn perform(
             Ok(())
         }
         NodeAction::Checkpoint { request } => {
-            errand(node, Errand::Checkpoint, checkpoint_for(node.clone(), request));
+            errand(
+                node,
+                Errand::Checkpoint,
+                super::switchover::prepare(node.clone(), request),
+            );
             Ok(())
         }
         NodeAction::MarkSync { rule, from_zero } => {
@@ -325,33 +341,35 @@ async fn stop_diverged(
         desk.memory.diverged = Some(epoch);
     }
     node.mark(None, false).await?;
-    let _hands = server.hands.lock().await;
-    server
-        .instance
-        .stop(StopMode::Fast, Duration::from_secs(30))
-        .await?;
-    server.instance.wait_exit(Duration::from_secs(30)).await?;
-    Ok(())
+    stop(server).await
 }
 
-/// Stops a server that may not run here. What does not stop in time is ended.
+/// Stops a server that may not run here. If its shutdown stalls, it is killed and the stall is returned as the error.
 pub(super) async fn stop(server: &ServerSide) -> Result<(), PerformError> {
     let mut hands = server.hands.lock().await;
     hands.conf = None;
-    let stopped = server.instance.stop(StopMode::Fast, STOP).await;
-    let exited = match stopped {
-        Ok(_) => server.instance.wait_exit(STOP).await,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = exited {
+    if let Err(error) = server.instance.stop(StopMode::Fast, STOP).await {
         tracing::warn!(%error, "could not stop the server; killing its processes");
-        let killer = server.instance.killer();
-        let killed = tokio::task::spawn_blocking(move || killer.kill(STOP)).await;
-        if !matches!(killed, Ok(Ok(_))) {
-            return Err(error.into());
-        }
+        server.instance.abort_shutdown().await?;
+        return Err(error.into());
     }
-    Ok(())
+    finish_shutdown(server, std::future::pending()).await
+}
+
+/// Waits for the processes that outlive the shutdown checkpoint. Terminates them if they stall, or once `urgent` resolves.
+async fn finish_shutdown(server: &ServerSide, urgent: impl Future<Output = ()>) -> Result<(), PerformError> {
+    let why = tokio::select! {
+        exited = server.instance.wait_exit(EXIT) => match exited {
+            Ok(()) => return Ok(()),
+            Err(error) => error.to_string(),
+        },
+        () = urgent => "no node accepts writes yet".to_owned(),
+    };
+    tracing::warn!(
+        why,
+        "terminating the archiver and WAL senders of the stopped server"
+    );
+    Ok(server.instance.abort_shutdown().await?)
 }
 
 pub(super) async fn shut_down(
@@ -364,15 +382,29 @@ pub(super) async fn shut_down(
     let deadline = Duration::from_millis(node.consensus.state().settings.switchover_deadline_ms);
     let hands = server.hands.lock().await;
     let data = server.instance.data_id().await;
-    let stopped = server.instance.stop(StopMode::Fast, deadline).await;
+    let switchover = node.consensus.state().switchover.is_some();
+    let stopped = if switchover {
+        server.instance.stop_for_switchover(deadline).await
+    } else {
+        server.instance.stop(StopMode::Fast, deadline).await
+    };
     match stopped {
         Ok(stopped) => {
             let end = stopped.clean_end.map(|end| end.to_string());
             tracing::info!(%epoch, end = end.as_deref(), "shut down the primary");
             let clean_end = stopped.clean_end.map(|at| CleanEnd { at, data });
             let _ = tokio::time::timeout(FENCE, server.fencer.was_shut_down(epoch, clean_end)).await;
-            server.instance.wait_exit(Duration::from_secs(30)).await?;
-            Ok(())
+            // The next primary's first commit may need this node as its standby.
+            let urgent = async {
+                loop {
+                    tokio::time::sleep(URGENT_EXIT).await;
+                    let state = node.consensus.state();
+                    if switchover && (state.epoch == epoch || state.promotion.is_none()) {
+                        break;
+                    }
+                }
+            };
+            finish_shutdown(server, urgent).await
         }
         Err(error) => {
             drop(hands);
@@ -426,25 +458,31 @@ pub fn note(node: &Arc<Node>, kind: &str, text: String) {
     });
 }
 
-async fn checkpoint_for(node: Arc<Node>, request: RequestId) -> Result<(), String> {
+/// Restores the agent's lines in a configuration file that something else has replaced.
+pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), String> {
     let server = server_of(&node).map_err(|error| error.to_string())?;
+    let Some(file) = server.instance.overwritten_file().await else {
+        return Ok(());
+    };
+    let Ok(mut hands) = server.hands.try_lock() else {
+        return Ok(());
+    };
+    hands.conf = None;
+    let conf = server_conf(&Conf::alone(&node.consensus.state(), node.id()));
     server
         .instance
-        .checkpoint()
+        .restore_agent_lines(conf)
         .await
         .map_err(|error| error.to_string())?;
-    if let Some(poolers) = node.poolers.get()
-        && let Err(why) = poolers.pause().await
-    {
-        let end = Command::EndSwitchover {
-            request,
-            why: format!("could not pause client connections, so the primary is unchanged: {why}"),
-            at: wall(),
-        };
-        return tell(&node, end).await;
-    }
-    node.desk().memory.checkpoint_for = Some(request);
-    node.report_now.notify_one();
+    tracing::warn!(
+        file,
+        "restored the agent's lines in a configuration file that was replaced"
+    );
+    note(
+        &node,
+        "configuration-repaired",
+        format!("restored the agent's lines in \"{file}\""),
+    );
     Ok(())
 }
 
@@ -459,14 +497,6 @@ async fn mark_sync(node: Arc<Node>, rule: SyncRule, from_zero: bool) -> Result<(
             .await
             .map_err(|error| error.to_string())?;
     }
-    // The mark itself must not wait for the set that it is about.
-    let sql =
-        "SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'pgctl', 'synchronous set')";
-    server
-        .instance
-        .run_sql(sql)
-        .await
-        .map_err(|error| error.to_string())?;
     let lsn = server
         .instance
         .current_wal_flush()

@@ -9,8 +9,6 @@ use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::decide::node::{Conf, Grant};
 use agent_core::ids::Epoch;
-use agent_core::pg::Position;
-use agent_core::view::Server;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +45,7 @@ pub(super) async fn promote(
         drop_deleted_slots(node, server, &state).await;
         server.instance.begin_promotion(grant.timeline()).await?;
         let configuring = async { Ok(server.instance.reconfigure(&wanted).await) };
-        tokio::try_join!(promote_while_it_advances(node, server, grant), configuring)
+        tokio::try_join!(server.instance.promote(grant.timeline(), PROMOTION), configuring)
     };
     match promoting.await {
         Ok((position, configured)) => {
@@ -115,27 +113,6 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ServerSide, state: &Clu
         owner.desk().history_archived = Some(epoch);
         Ok(())
     });
-}
-
-/// Promotes the server, however much WAL it has to replay before, as long as it gets on with that: another node would have to
-/// replay as much. Its lease ends it meanwhile if no majority renews it.
-async fn promote_while_it_advances(
-    node: &Node,
-    server: &ServerSide,
-    grant: Grant,
-) -> Result<Position, PgError> {
-    // The loop looks at the server all the while.
-    let replayed = || match &node.observed.borrow().as_ref()?.1.server {
-        Server::Standby(standby) => Some(standby.replay),
-        _ => None,
-    };
-    let mut before = replayed();
-    loop {
-        match server.instance.promote(grant.timeline(), PROMOTION).await {
-            Err(PgError::Deadline { .. }) if replayed() > before => before = replayed(),
-            promoted => return promoted,
-        }
-    }
 }
 
 pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), String> {

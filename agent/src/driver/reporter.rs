@@ -53,6 +53,7 @@ pub fn report(node: &Node) -> NodeReport {
         pledge: lease.pledge,
         applied: node.consensus.applied_index(),
         prepared_for: desk.memory.checkpoint_for.clone(),
+        preparation: desk.preparation.clone(),
         restarted: restarted_for.map(|order| Restarted {
             order,
             held: node

@@ -7,7 +7,7 @@
 use super::node::{Node, ServerSide};
 use super::node_loop::REPORT_FRESH;
 use crate::probing::Probing;
-use agent_core::decide::node::{LeaseView, NodeAction, NodeMemory, NodeView, SERVER_HANGS, give_way};
+use agent_core::decide::node::{LeaseView, NodeAction, NodeMemory, NodeView, give_way};
 use agent_core::vitals::Vitals;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -43,7 +43,19 @@ fn watch_once(node: &Node, server: &ServerSide, probing: &Probing) {
     let vitals = probing.vitals();
     let state = node.consensus.state();
     probing.set_ballast(state.settings.disk_ballast_bytes);
-    probing.note_hang(*server.hung.borrow());
+    // The standbys show that WAL is being written even if the agent cannot query its own server.
+    let peers = node.peers(node.clock.now(), REPORT_FRESH);
+    let own = node.observed.borrow().as_ref().and_then(|(_, pg)| pg.position());
+    let positions = peers
+        .iter()
+        .filter_map(|report| report.pg.as_ref()?.position())
+        .chain(own);
+    if let Some(end) = positions
+        .filter(|position| position.timeline == state.timeline)
+        .max()
+    {
+        probing.note_wal(end);
+    }
     server.vitals.send_replace(vitals.clone());
     // The usual case, and cheap: the rule asks for more than being late.
     if vitals.are_in_time() {
@@ -57,9 +69,6 @@ fn watch_once(node: &Node, server: &ServerSide, probing: &Probing) {
             tracing::warn!(%epoch, why, rule = decision.rule, "the health monitor is releasing the lease");
             node.lease.stop_renewing(*epoch);
             server.fencer.lease_over(*epoch);
-            if decision.rule == SERVER_HANGS {
-                server.hung.send_replace(*epoch);
-            }
             node.look_now.notify_one();
         }
     }

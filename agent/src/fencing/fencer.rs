@@ -173,17 +173,17 @@ impl Shared {
             match ended {
                 Ok(ended) => {
                     let took = order.at.map(|at| at.elapsed()).unwrap_or_default();
-                    let took = format!("{took:.1?}");
+                    let shown = format!("{took:.1?}");
                     if finishes {
-                        tracing::info!(%epoch, %took, "the server was shut down");
+                        tracing::info!(%epoch, took = %shown, "the server was shut down");
                     } else {
                         let (processes, powerless) = (ended.processes, waited + ended.powerless);
                         let powerless = format!("{powerless:.1?}");
                         // Fencing a stopped server is routine.
                         if processes == 0 {
-                            tracing::info!(%epoch, processes, %powerless, %took, "the server was fenced");
+                            tracing::info!(%epoch, processes, %powerless, took = %shown, "the server was fenced");
                         } else {
-                            tracing::warn!(%epoch, processes, %powerless, %took, "the server was fenced");
+                            tracing::warn!(%epoch, processes, %powerless, took = %shown, "the server was fenced");
                         }
                     }
                     let mut newest = self.lock();

@@ -3,7 +3,6 @@
 use super::conf_text::sql_literal;
 use super::hba::UPGRADE_ROLE;
 use super::proc_table::Process;
-use super::session::Session;
 use super::slots::UPGRADE_SLOTS;
 use super::{Instance, PgError};
 use nix::sys::signal::{Signal, kill};
@@ -25,18 +24,17 @@ impl Instance {
         Some(!seen.conf.refuse_clients)
     }
 
-    /// Ends every session of a client and waits until none is left. `session` was opened under access rules that let no more of
-    /// them in.
+    /// Ends every session of a client and waits until none is left. The postmaster must already reject new ones.
     ///
     /// A client that had connected before, and has not said yet who it is, is judged by the older rules: the server does not list it
     /// among its sessions, so it is looked for among the server's processes.
-    pub(super) async fn end_clients(&self, session: &Session) -> Result<(), PgError> {
+    pub(super) async fn end_clients(&self) -> Result<(), PgError> {
         let begun = Instant::now();
         let postmaster = self.process().pid().and_then(Process::read);
         let early: Vec<Process> = postmaster.map(|process| process.children()).unwrap_or_default();
         let sql = self.ending_clients();
         loop {
-            let rows = session.rows(DOING, &sql, WITHIN).await?;
+            let rows = self.control_rows(DOING, &sql, WITHIN).await?;
             let clients = rows.iter().filter(|row| row.get(1).is_some_and(Option::is_some));
             let clients = clients.count();
             let listed: BTreeSet<i32> = rows

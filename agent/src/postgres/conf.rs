@@ -104,12 +104,17 @@ impl Instance {
         }
         let text = self.render(conf);
         changed |= durable_file::replace_at_once(&data_dir.join(INCLUDE_FILE), &text, account, MODE)?;
-        let main = data_dir.join("postgresql.conf");
-        let content = std::fs::read(&main).map_err(PgError::file("read", &main))?;
-        changed |= durable_file::replace(&main, with_include_last(&content), account, MODE)?;
+        changed |= self.write_include_line()?;
         self.remember_conf(conf);
         self.look_at_effects();
         Ok(changed)
+    }
+
+    /// Makes the agent's include file the last line of `postgresql.conf`; true if it was not.
+    pub(super) fn write_include_line(&self) -> Result<bool, PgError> {
+        let main = self.config().data_dir.join("postgresql.conf");
+        let content = std::fs::read(&main).map_err(PgError::file("read", &main))?;
+        durable_file::replace(&main, with_include_last(&content), self.account(), MODE)
     }
 
     pub(super) fn flush_configuration(&self) -> Result<(), PgError> {

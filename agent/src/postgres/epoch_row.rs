@@ -1,64 +1,66 @@
-//! The row that proves a new primary's commits to be safe on its synchronous standbys.
+//! The first commit of an epoch, which proves that a new primary's commits reach its synchronous standbys.
 
-use super::conf_text::sql_literal;
+use super::heartbeat::{self, NOW};
 use super::reload::current_flush;
+use super::session::{NO_TIMEOUT, Session};
 use super::{Instance, PgError};
 use agent_core::ids::Epoch;
 use agent_core::pg::Lsn;
-use std::time::{Duration, Instant};
+use futures::FutureExt;
+use std::time::Duration;
 
-const DOING: &str = "write the first commit of the epoch";
-const THERE: &str = "SELECT to_regclass('pgctl.epochs') IS NOT NULL";
-/// Goes before each `CREATE` in our schema, in one query with it. `IF NOT EXISTS` does not see what another session is about to
-/// commit; and a session that waited for a standby here would keep the others waiting.
-pub(super) const ONE_AT_A_TIME: &str = "SELECT set_config('synchronous_commit', 'local', true), pg_advisory_xact_lock(hashtextextended('pgctl', 0))";
-const CREATE: &str = "CREATE SCHEMA IF NOT EXISTS pgctl; \
-    CREATE TABLE IF NOT EXISTS pgctl.epochs (epoch bigint PRIMARY KEY, node text NOT NULL, at timestamptz NOT NULL)";
-/// A schema or table of that name that a lesser role owns could carry triggers, which would run with our rights.
-const SAFE: &str = "SELECT bool_and(r.rolsuper) FROM (\
-    SELECT nspowner AS owner FROM pg_namespace WHERE nspname = 'pgctl' UNION ALL \
-    SELECT relowner FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    WHERE n.nspname = 'pgctl' AND relname = 'epochs') o JOIN pg_roles r ON r.oid = o.owner";
+const DOING: &str = "make the first commit of the epoch";
 
 impl Instance {
-    /// Writes `epoch` into `pgctl.epochs` and waits until its commit is acknowledged as `synchronous_standby_names`
-    /// demands. Returns a position at or after that commit.
+    /// On a standby: opens the session for [`Instance::write_epoch_row`] in advance.
+    pub fn prepare_first_commit(&self) {
+        self.control().first_commit.preconnect(self);
+    }
+
+    /// Commits a transaction and waits until it is acknowledged as `synchronous_standby_names` demands. Returns a
+    /// position at or after that commit. It can be repeated.
     ///
     /// # Errors
-    /// [`PgError::Deadline`] or [`PgError::NotAcknowledged`] if the acknowledgement does not come. The wait is never
-    /// cancelled, because PostgreSQL reports a cancelled one as a success with a warning: the connection is dropped
-    /// instead, and any warning counts as failure. The row may be there all the same; writing it again is fine.
+    /// [`PgError::Deadline`] or [`PgError::NotAcknowledged`] if the acknowledgment does not come. PostgreSQL reports a
+    /// canceled wait as a success with a warning, so the wait is never canceled, and any warning counts as failure.
     pub async fn write_epoch_row(&self, epoch: Epoch, deadline: Duration) -> Result<Lsn, PgError> {
-        let begun = Instant::now();
-        let left = || deadline.saturating_sub(begun.elapsed());
-        let settings = ["synchronous_commit=on", "client_min_messages=warning"];
-        let mut session = self.session(&settings, left()).await?;
-        if session.text(DOING, THERE, left()).await?.as_deref() != Some("t") {
-            let create = format!("{ONE_AT_A_TIME}; {CREATE}");
-            session.execute(DOING, &create, left()).await?;
-        }
-        session.execute(DOING, "BEGIN", left()).await?;
-        if session.text(DOING, SAFE, left()).await?.as_deref() != Some("t") {
-            return Err(PgError::Sql {
+        let session = &self.control().first_commit;
+        let committed = session.run(self, move |open| commit(&mut open.session, epoch).boxed());
+        let result = tokio::time::timeout(deadline, committed)
+            .await
+            .map_err(|_| PgError::Deadline {
                 doing: DOING,
-                why: "schema \"pgctl\" is owned by a role that is not a superuser; rename that schema"
-                    .to_owned(),
-            });
-        }
-        let insert = format!(
-            "INSERT INTO pgctl.epochs (epoch, node, at) VALUES ({epoch}, {}, clock_timestamp()) \
-             ON CONFLICT (epoch) DO UPDATE SET node = excluded.node, at = excluded.at",
-            sql_literal(&self.config().node_name)
-        );
-        session.execute(DOING, &insert, left()).await?;
-        session.take_warnings();
-        session.execute(DOING, "COMMIT", left()).await?;
-        let warnings = session.take_warnings();
-        if !warnings.is_empty() {
-            return Err(PgError::NotAcknowledged {
-                why: warnings.join("; "),
-            });
-        }
-        current_flush(&session, DOING).await
+                after: deadline,
+                why: "the server did not respond; it may be waiting for a synchronous standby".to_owned(),
+            })?;
+        session.close();
+        result
     }
+}
+
+async fn commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, PgError> {
+    // Only restore drills read the sequences, so a lock or an event trigger must not keep clients waiting.
+    if let Err(error) = record(session, epoch).await {
+        tracing::warn!(%error, "could not record the epoch in the database");
+    }
+    let begin = "BEGIN; SET LOCAL synchronous_commit = on; SELECT pg_logical_emit_message(true, 'pgctl', '')";
+    session.execute(DOING, begin, NO_TIMEOUT).await?;
+    session.take_warnings();
+    session.execute(DOING, "COMMIT", NO_TIMEOUT).await?;
+    let warnings = session.take_warnings();
+    if !warnings.is_empty() {
+        return Err(PgError::NotAcknowledged {
+            why: warnings.join("; "),
+        });
+    }
+    current_flush(session, DOING).await
+}
+
+async fn record(session: &Session, epoch: Epoch) -> Result<(), PgError> {
+    heartbeat::create_sequences(session).await?;
+    let set = format!(
+        "SET TRANSACTION READ WRITE; SET LOCAL synchronous_commit = off; \
+         SELECT setval('pgctl.epoch', {epoch}), setval('pgctl.epoch_unix_us', {NOW})"
+    );
+    session.execute(DOING, &set, NO_TIMEOUT).await
 }

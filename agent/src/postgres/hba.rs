@@ -114,6 +114,15 @@ pub fn with_block(content: &[u8], block: &str) -> Vec<u8> {
     text
 }
 
+/// Whether the agent's block comes before every other entry.
+pub fn begins_with_block(content: &[u8]) -> bool {
+    let mut lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    let mut first = lines
+        .by_ref()
+        .take_while(|line| line.is_empty() || line.starts_with(b"#"));
+    first.any(|line| line == BEGIN.as_bytes()) && lines.next().is_some_and(|line| !line.starts_with(b"#"))
+}
+
 /// How many lines our block takes up at the head of a file.
 pub fn lines_of_block(content: &[u8]) -> usize {
     let mut lines = content.split(|byte| *byte == b'\n');

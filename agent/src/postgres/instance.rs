@@ -4,17 +4,18 @@ use super::account::Account;
 use super::binaries::Binaries;
 use super::certificates::Certificates;
 use super::cgroup::Cgroup;
+use super::control::ControlSessions;
 use super::control_file::{self, ControlData};
 use super::logical_slots::Copies;
 use super::observe::Memory;
 use super::operators::Trials;
-use super::proc_table::find_postmaster;
+use super::proc_table::{Process, find_postmaster};
 use super::process::ServerProcess;
 use super::refused::Refused;
-use super::session::KeptSession;
 use super::target::KillTarget;
 use super::{Credentials, InstanceConfig, PgError, ServerConf, TreeKiller, data_dir};
 use agent_core::pg::{ControlFile, TimelineHistory, TimelineId};
+use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -35,7 +36,7 @@ struct Inner {
     certificates: Certificates,
     target: Arc<KillTarget>,
     process: Arc<ServerProcess>,
-    kept: KeptSession,
+    control: ControlSessions,
     last_conf: Mutex<Option<ServerConf>>,
     confirmed: Mutex<Option<Confirmed>>,
     job: Mutex<Option<&'static str>>,
@@ -84,7 +85,7 @@ impl Instance {
                 account,
                 credentials: Mutex::new(credentials),
                 certificates: Certificates::default(),
-                kept: KeptSession::default(),
+                control: ControlSessions::default(),
                 last_conf: Mutex::default(),
                 confirmed: Mutex::default(),
                 job: Mutex::default(),
@@ -195,8 +196,27 @@ impl Instance {
         &self.inner.process
     }
 
-    pub(super) fn kept(&self) -> &KeptSession {
-        &self.inner.kept
+    pub(super) fn postmaster_process(&self) -> Option<Process> {
+        self.process().pid().and_then(Process::read)
+    }
+
+    /// The postmaster's children.
+    pub(super) fn children(&self) -> Vec<Process> {
+        self.postmaster_process()
+            .map(|process| process.children())
+            .unwrap_or_default()
+    }
+
+    /// Signals those of `pids` that are children of the postmaster.
+    pub(super) fn signal_children(&self, pids: &[String], signal: Signal) {
+        let processes = pids.iter().filter_map(|pid| Process::read(pid.parse().ok()?));
+        for child in processes.filter(|process| Some(process.parent) == self.process().pid()) {
+            child.signal(signal);
+        }
+    }
+
+    pub(super) fn control(&self) -> &ControlSessions {
+        &self.inner.control
     }
 
     pub(super) fn memory(&self) -> &Memory {

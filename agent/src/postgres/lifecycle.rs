@@ -1,13 +1,11 @@
-//! Starting and stopping the server.
+//! Starting the server.
 
 use super::control_file::ControlData;
 use super::data_dir::Condition;
-use super::{Instance, PgError, ServerConf, StopMode, Stopped, durable_file, pidfd, process, wal_files};
+use super::{Instance, PgError, ServerConf, durable_file, process};
 use agent_core::pg::ControlState;
-use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
-/// How often to look whether the control file says "shut down". Its writer costs more than our reading.
 const POLL: Duration = Duration::from_millis(2);
 /// How long the server program may take to lock its data directory, and an earlier one to finish its exit.
 const LOCKED_WITHIN: Duration = Duration::from_secs(30);
@@ -158,109 +156,6 @@ impl Instance {
             }
             tokio::time::sleep(POLL).await;
         }
-    }
-
-    /// Stops the server. In [`StopMode::Fast`] this returns as soon as the control file says that it is shut down, since
-    /// no WAL can follow that; the process ends a little later ([`Instance::wait_exit`]). Nothing to stop is a success.
-    ///
-    /// # Errors
-    /// After `deadline`, naming the processes that are in the way; the server goes on with its shutdown.
-    pub async fn stop(&self, mode: StopMode, deadline: Duration) -> Result<Stopped, PgError> {
-        let begun = Instant::now();
-        let Some(postmaster) = self.process().current() else {
-            return self.stopped();
-        };
-        // A server that is still starting up has not yet marked the control file as in use.
-        let unmarked = self.control_data()?.is_some_and(|control| is_shut_down(&control));
-        postmaster.set_stopping();
-        let signal = match mode {
-            StopMode::Fast => Signal::SIGINT,
-            StopMode::Immediate => Signal::SIGQUIT,
-        };
-        match postmaster.signal(signal) {
-            Err(PgError::Process { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
-            other => other?,
-        }
-        while self.process().pid() == Some(postmaster.pid) {
-            let marked =
-                || Ok::<bool, PgError>(self.control_data()?.is_some_and(|control| is_shut_down(&control)));
-            if mode == StopMode::Fast && !unmarked && marked()? {
-                break;
-            }
-            if begun.elapsed() >= deadline {
-                return Err(PgError::Deadline {
-                    doing: "stop the server",
-                    after: deadline,
-                    why: self.in_the_way(),
-                });
-            }
-            tokio::time::sleep(POLL).await;
-        }
-        self.stopped()
-    }
-
-    /// Waits until the postmaster and all other processes of the server are gone. The last one is usually its log
-    /// collector, which stays until nobody can write to it any more.
-    ///
-    /// # Errors
-    /// After `deadline`, naming the processes that are in the way.
-    pub async fn wait_exit(&self, deadline: Duration) -> Result<(), PgError> {
-        let begun = Instant::now();
-        let mut postmaster = self.postmaster();
-        // That it timed out shows in the loop below.
-        let _ = tokio::time::timeout(deadline, postmaster.wait_for(Option::is_none)).await;
-        loop {
-            let left = self.target().processes();
-            if self.process().pid().is_none() && left.as_ref().is_ok_and(Vec::is_empty) {
-                return Ok(());
-            }
-            if begun.elapsed() >= deadline {
-                let doing = "wait for the server to exit";
-                return Err(PgError::Deadline {
-                    doing,
-                    after: deadline,
-                    why: self.in_the_way(),
-                });
-            }
-            let next = left.iter().flatten().next().and_then(|process| {
-                let ended = pidfd::open(process.pid).and_then(pidfd::watch).ok()?;
-                process.still_alive().then_some(ended)
-            });
-            match next {
-                // To look again before it has ended would only take the processor from it.
-                Some(ended) => {
-                    let left = deadline.saturating_sub(begun.elapsed());
-                    let _ = tokio::time::timeout(left, ended.readable()).await;
-                }
-                None => tokio::time::sleep(POLL).await,
-            }
-        }
-    }
-
-    fn stopped(&self) -> Result<Stopped, PgError> {
-        let control = self
-            .control_data()?
-            .filter(|control| control.file.state == ControlState::ShutDown);
-        let end = control.map(|control| wal_files::end_of_checkpoint(&self.config().data_dir, &control));
-        Ok(Stopped {
-            clean_end: end.transpose()?,
-        })
-    }
-
-    /// The server's processes by their titles, which tell sessions, their users and what they do.
-    fn in_the_way(&self) -> String {
-        let titles: Vec<String> = self
-            .target()
-            .processes()
-            .iter()
-            .flatten()
-            .map(|process| format!("{} ({})", process.pid, process.title()))
-            .collect();
-        format!(
-            "these processes are blocking the shutdown: {}; terminate the sessions, or stop the server \
-             in immediate mode",
-            titles.join(", ")
-        )
     }
 }
 

@@ -23,7 +23,7 @@ SELECT json_build_object(
   'has_target', CASE WHEN me.standby THEN current_setting('recovery_target') || current_setting('recovery_target_time')
     || current_setting('recovery_target_lsn') || current_setting('recovery_target_xid')
     || current_setting('recovery_target_name') <> '' END,
-  'startup_waits', CASE WHEN me.standby THEN (SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup') END,
+  'startup_waits', CASE WHEN me.standby THEN (SELECT wait_event FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup') END,
   'limits', CASE WHEN me.standby THEN json_build_object(
     'max_connections', current_setting('max_connections')::int,
     'max_worker_processes', current_setting('max_worker_processes')::int,
@@ -43,8 +43,9 @@ SELECT json_build_object(
     THEN (SELECT source IN ('configuration file', 'command line') FROM pg_settings
       WHERE name = 'default_transaction_read_only') ELSE false END,
   'standbys', CASE WHEN NOT me.standby THEN (SELECT json_agg(json_build_object(
-    'application_name', application_name, 'state', state, 'sync_state', sync_state,
-    'flush', flush_lsn, 'replay', replay_lsn) ORDER BY application_name, pid) FROM pg_stat_replication) END
+    'application_name', application_name, 'state', sender.state, 'sync_state', sync_state,
+    'flush', flush_lsn, 'replay', replay_lsn) ORDER BY application_name, pid)
+    FROM pg_stat_get_wal_senders() sender JOIN pg_stat_get_activity(NULL) activity USING (pid)) END
 )::text FROM me";
 
 /// The answer to [`LOOK`].

@@ -19,6 +19,9 @@
 //! | `session`, `look`, `observe` | SQL with deadlines; the one query; what it means |
 //! | `pulse` | the small questions by which a hung server is told from a busy one |
 //! | `lifecycle`, `socket_dir`, `reload`, `standby`, `promote` | start, stop, configure, cut off, promote |
+//! | `control` | persistent sessions, so that a change of primary needs no new login |
+//! | `shutdown`, `write_progress` | stopping the server; progress checks in place of deadlines |
+//! | `heartbeat`, `hba_repair` | the agent's sequences; restoring its `pg_hba.conf` entries |
 //! | `replay` | proof that a standby has replayed all its WAL before it is promoted |
 //! | `history_files`, `history_archiving` | history files for skipped timeline IDs; getting them into an external archive |
 //! | `site_probe` | role and WAL position of another site's servers |
@@ -52,6 +55,7 @@ mod complaints;
 mod conf;
 mod conf_text;
 mod config;
+mod control;
 mod control_file;
 mod converted_tablespaces;
 mod copy_at;
@@ -67,6 +71,8 @@ mod extensions;
 mod following;
 mod fork_point;
 mod hba;
+mod hba_repair;
+mod heartbeat;
 mod history_archiving;
 mod history_files;
 mod identity;
@@ -104,6 +110,7 @@ mod running;
 mod schema_server;
 mod scratch;
 mod session;
+mod shutdown;
 mod site_probe;
 mod slots;
 mod socket_dir;
@@ -111,12 +118,13 @@ mod source;
 mod standby;
 mod tablespaces;
 mod target;
+mod volumes;
 mod wal_backlog;
 mod wal_cleanup;
-mod volumes;
 mod wal_files;
 mod wal_place;
 mod walsender;
+mod write_progress;
 
 pub use base_backup_stream::{BaseBackupStream, Wanted};
 pub use binaries::find_programs;
@@ -132,8 +140,8 @@ pub use kill::{KillFailed, KillReport, TreeKiller};
 pub use pg_upgrade::{Progress, Successor};
 pub use pulse::{Beat, CommitPulse, KeptPulse};
 pub use roles::role_for_upgrades;
-pub use session::Session;
+pub use session::{NO_TIMEOUT, Session};
 pub use slots::{SLOT_PREFIX, UPGRADE_SLOTS};
-pub use wal_backlog::Backlog;
 pub use volumes::reject_empty_mount_point;
+pub use wal_backlog::Backlog;
 pub use wal_place::{noted_wal_place, wal_elsewhere};

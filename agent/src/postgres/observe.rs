@@ -5,17 +5,20 @@ use super::data_dir::{Condition, inspect};
 use super::data_mark::{self, DataMark};
 use super::following::{Glance, Watch};
 use super::instance::Confirmed;
-use super::look::{Look, timeline_of_walfile, upstream_in};
+use super::look::{LOOK, Look, timeline_of_walfile, upstream_in};
 use super::newer_programs::Installed;
 use super::outside_slots::OutsideSlots;
 use super::pending_restart::PendingRestart;
-use super::session::{Kept, is_full};
+use super::proc_table::Process;
+use super::session::{NO_TIMEOUT, is_full};
 use super::{Instance, PgError, rewind, wal_files};
 use agent_core::ids::DataId;
 use agent_core::pg::{Position, TimelineHistory, TimelineId};
 use agent_core::view::{
     MissingSlots, PgObservation, PrimaryView, Receiver, Server, StandbyConnection, StandbyView,
 };
+use futures::FutureExt;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,8 +27,6 @@ use std::time::{Duration, Instant};
 /// How long server and disk may take for their parts of a look.
 const SERVER_DEADLINE: Duration = Duration::from_millis(600);
 const DISK_DEADLINE: Duration = Duration::from_millis(300);
-/// How often to try a fresh connection beside the kept one: a stopped postmaster leaves old sessions working.
-const FRESH_EVERY: Duration = Duration::from_secs(2);
 
 /// What is remembered between looks. The process ids say of which server a thing is known.
 #[derive(Default)]
@@ -34,7 +35,8 @@ pub(super) struct Memory {
     caught_up: AtomicI32,
     /// A session could be opened.
     connected: AtomicI32,
-    fresh: Mutex<Option<(i32, Instant)>>,
+    /// Limits the pending logins in each database.
+    pub(super) logins: Mutex<BTreeMap<String, Arc<tokio::sync::Semaphore>>>,
     pending: PendingRestart,
     pub(super) installed: Installed,
     control: Mutex<Option<ControlData>>,
@@ -277,37 +279,45 @@ impl Instance {
     /// Asks the server over the kept session; tries a new one once if that has broken.
     pub(super) async fn ask(&self, deadline: Duration) -> Result<Look, PgError> {
         let begun = Instant::now();
-        let mut result = self.ask_once(deadline).await;
-        if matches!(result, Err(PgError::Connect { .. })) {
-            self.kept().forget().await;
-            result = self.ask_once(deadline.saturating_sub(begun.elapsed())).await;
+        match self.ask_once(deadline).await {
+            Err(PgError::Connect { .. }) => self.ask_once(deadline.saturating_sub(begun.elapsed())).await,
+            result => result,
         }
-        if result.is_err() {
-            self.kept().forget().await;
-        }
-        result
     }
 
     async fn ask_once(&self, deadline: Duration) -> Result<Look, PgError> {
         let begun = Instant::now();
-        let kept: Arc<Kept> = self.kept_session(deadline).await?;
         let doing = "query the server status";
         let with_pending = self.memory().pending.is_due();
-        let left = deadline.saturating_sub(begun.elapsed());
-        let row = kept
-            .session
-            .query_one(doing, &kept.look, &[&with_pending], left)
+        let (postmaster, row) = self
+            .with_control(doing, deadline, move |open| {
+                async move {
+                    let status = match &mut open.status {
+                        Some(status) => status,
+                        none => none.insert(open.session.prepare(doing, LOOK, NO_TIMEOUT).await?),
+                    };
+                    let row = open
+                        .session
+                        .query_one(doing, status, &[&with_pending], NO_TIMEOUT)
+                        .await?;
+                    Ok((open.postmaster, row))
+                }
+                .boxed()
+            })
             .await?;
         let look: Look = serde_json::from_str(row.get(0)).map_err(|error| PgError::Sql {
             doing,
             why: format!("could not parse the response: {error}"),
         })?;
-        self.memory().connected.store(kept.postmaster, Ordering::SeqCst);
+        self.memory().connected.store(postmaster, Ordering::SeqCst);
         self.came_up();
+        if !look.standby {
+            self.control().vacate_template();
+        }
         // What lies beyond its target on the disk of a restored server is not for it.
         let at_target = look.paused == Some(true) && look.has_target == Some(true);
         if look.standby && (look.receive.is_some() || look.waits_for_wal() || at_target) {
-            self.memory().caught_up.store(kept.postmaster, Ordering::SeqCst);
+            self.memory().caught_up.store(postmaster, Ordering::SeqCst);
         }
         if with_pending {
             let mut pending = look.pending_restart.clone().unwrap_or_default();
@@ -320,18 +330,21 @@ impl Instance {
     /// `None` where no server runs.
     async fn look_at_server(&self) -> Option<Result<Look, Server>> {
         let pid = self.process().pid()?;
-        let (look, fresh) = tokio::join!(self.ask(SERVER_DEADLINE), self.try_fresh_session(pid));
+        if self
+            .postmaster_process()
+            .as_ref()
+            .is_some_and(Process::is_stopped)
+        {
+            let why = "the postmaster is stopped by a signal and accepts no connections".to_owned();
+            return Some(Err(Server::Unresponsive { why }));
+        }
+        let look = self.ask(SERVER_DEADLINE).await;
         // It may have died while it was asked; what it said then is no news.
         self.process().pid()?;
-        Some(match (look, fresh) {
-            (Ok(look), Ok(())) => Ok(look),
-            (Err(PgError::NotReady { .. }), _) => Err(Server::Starting),
-            (Err(error), _) => Err(self.silent(pid, &error)),
-            (Ok(_), Err(error)) => {
-                let why = format!("an existing session responds, but new connections fail: {error}");
-                Err(Server::Unresponsive { why })
-            }
-        })
+        Some(look.map_err(|error| match error {
+            PgError::NotReady { .. } => Server::Starting,
+            error => self.silent(pid, &error),
+        }))
     }
 
     /// What to make of a server that did not answer: one that never did may still be on its way up, but only a live
@@ -376,21 +389,6 @@ impl Instance {
         self.memory().connected.load(Ordering::SeqCst) == pid
     }
 
-    async fn try_fresh_session(&self, pid: i32) -> Result<(), PgError> {
-        let last = *self.memory().fresh.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.is_some_and(|(of, at)| of == pid && at.elapsed() < FRESH_EVERY) {
-            return Ok(());
-        }
-        match self.session(&[], SERVER_DEADLINE).await {
-            Err(error) if !is_full(&error) && !matches!(error, PgError::NotReady { .. }) => {
-                return Err(error);
-            }
-            _ => {}
-        }
-        *self.memory().fresh.lock().unwrap_or_else(PoisonError::into_inner) = Some((pid, Instant::now()));
-        Ok(())
-    }
-
     /// If the disk does not answer, the control file is the last one seen and the rest unknown.
     async fn look_at_disk(&self) -> DiskLook {
         let instance = self.clone();
@@ -409,10 +407,10 @@ impl Instance {
                     });
                     return DiskLook {
                         control,
-mark,
-external_standby,
-slot_names,
-..DiskLook::default()
+                        mark,
+                        external_standby,
+                        slot_names,
+                        ..DiskLook::default()
                     };
                 }
                 let ended = instance.process().last_end().map(|how| {
@@ -425,8 +423,8 @@ slot_names,
                     ended,
                     mark: data_mark::read(data_dir),
                     unrecovered: data_mark::is_unrecovered(data_dir),
-external_standby,
-slot_names,
+                    external_standby,
+                    slot_names,
                 }
             })
             .await;

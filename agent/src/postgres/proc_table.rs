@@ -1,5 +1,7 @@
 //! The kernel's table of processes, as far as it tells whose server a process belongs to.
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -135,6 +137,28 @@ impl Process {
         !matches!(self.state, b'Z' | b'X' | b'x')
     }
 
+    /// Whether a signal has stopped it.
+    pub fn is_stopped(&self) -> bool {
+        self.state == b'T'
+    }
+
+    /// Whether it is in uninterruptible sleep, usually for a disk.
+    pub fn waits_for_io(&self) -> bool {
+        self.state == b'D'
+    }
+
+    /// Sends a signal. A process that has exited meanwhile needs none.
+    pub fn signal(&self, signal: Signal) {
+        let _ = kill(Pid::from_raw(self.pid), signal);
+    }
+
+    /// The counter `name` in one of its files under `/proc`.
+    pub fn counter(&self, file: &str, name: &str) -> Option<u64> {
+        let text = std::fs::read_to_string(format!("/proc/{}/{file}", self.pid)).ok()?;
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.trim().parse().ok())
+    }
+
     /// Whether this very process, not a later one of the same id, is still alive.
     pub fn still_alive(&self) -> bool {
         Process::read(self.pid).is_some_and(|now| now.started == self.started && now.is_alive())
@@ -158,11 +182,16 @@ impl Process {
 
     /// Whether its title says that it works for the server, and for no client. One that was just forked does not say it yet.
     pub fn is_the_servers_own(&self) -> bool {
+        self.is_one_of(&NEVER_ANSWER)
+    }
+
+    /// Whether its title begins with one of these process types.
+    pub fn is_one_of(&self, roles: &[&str]) -> bool {
         let title = self.title();
         let Some(rest) = title.strip_prefix("postgres: ") else {
             return false;
         };
-        let is_own = |text: &str| NEVER_ANSWER.iter().any(|role| text.starts_with(role));
+        let is_own = |text: &str| roles.iter().any(|role| text.starts_with(role));
         // The cluster's name may stand before it.
         is_own(rest) || rest.split_once(": ").is_some_and(|(_, rest)| is_own(rest))
     }

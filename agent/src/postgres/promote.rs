@@ -1,16 +1,21 @@
 //! Making a standby the primary, on the timeline that was reserved for it.
 
+use super::look::Look;
 use super::reload::current_flush;
+use super::session::NO_TIMEOUT;
 use super::{Instance, PgError, durable_file, look, wal_files};
 use agent_core::pg::{Lsn, Position, TimelineId};
+use futures::FutureExt;
 use nix::sys::signal::Signal;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The file that asks the postmaster for a promotion.
 pub(super) const PROMOTE_SIGNAL: &str = "promote";
 const DOING: &str = "promote the standby";
 const POLL: Duration = Duration::from_millis(2);
-const SQL_WITHIN: Duration = Duration::from_secs(1);
+const SQL_WITHIN: Duration = Duration::from_secs(10);
+/// How long a checkpoint may make no progress.
+const CHECKPOINT_STALL: Duration = Duration::from_secs(60);
 
 impl Instance {
     /// Promotes this standby to the primary of timeline `reserved` and returns where its WAL stands.
@@ -22,27 +27,20 @@ impl Instance {
     /// # Errors
     /// [`PgError::Timeline`] if the server would begin, or has begun, another timeline than the reserved one: before
     /// the promotion nothing has happened; after it the server must be ended. [`PgError::Deadline`] if it is still in
-    /// recovery after `deadline`; it may leave it later, so it must be ended as well.
-    pub async fn promote(&self, reserved: TimelineId, deadline: Duration) -> Result<Position, PgError> {
-        let begun = Instant::now();
+    /// recovery after `stall` without progress; it may leave it later, so it must be ended as well.
+    pub async fn promote(&self, reserved: TimelineId, stall: Duration) -> Result<Position, PgError> {
         let postmaster = self.begin_promotion(reserved).await?;
-        loop {
-            let left = deadline.saturating_sub(begun.elapsed()).min(SQL_WITHIN);
-            let why = match self.in_recovery(left).await {
-                Ok(false) => return self.promoted(reserved).await,
-                Ok(true) => "the server is still in recovery; replay is unfinished or paused".to_owned(),
-                Err(error) if self.process().pid() != Some(postmaster) => return Err(error),
-                Err(error) => error.to_string(),
-            };
-            if begun.elapsed() >= deadline {
-                return Err(PgError::Deadline {
-                    doing: DOING,
-                    after: deadline,
-                    why,
-                });
+        let left_recovery = async {
+            loop {
+                match self.ask(SQL_WITHIN).await {
+                    Ok(look) if !look.standby => return promoted(&look, reserved),
+                    Err(error) if self.process().pid() != Some(postmaster) => return Err(error),
+                    // The status query can also fail because recovery ended while it ran.
+                    Ok(_) | Err(_) => tokio::time::sleep(POLL).await,
+                }
             }
-            tokio::time::sleep(POLL).await;
-        }
+        };
+        self.while_writing(DOING, stall, left_recovery).await
     }
 
     /// Asks the server to leave recovery on timeline `reserved`, if it has not been asked or has not done so; gives its postmaster's process id.
@@ -103,68 +101,61 @@ impl Instance {
         self.write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))
     }
 
-    async fn in_recovery(&self, deadline: Duration) -> Result<bool, PgError> {
-        let kept = self.kept_session(deadline).await?;
-        let answer = kept
-            .session
-            .text(
-                "check whether the server is in recovery",
-                "SELECT pg_is_in_recovery()",
-                deadline,
-            )
-            .await;
-        if answer.is_err() {
-            self.kept().forget().await;
-        }
-        Ok(answer?.as_deref() != Some("f"))
-    }
-
-    async fn promoted(&self, reserved: TimelineId) -> Result<Position, PgError> {
-        let doing = "read the new primary's timeline";
-        let session = self.session(&[], SQL_WITHIN).await?;
-        let walfile = session
-            .text(doing, "SELECT pg_walfile_name(pg_current_wal_lsn())", SQL_WITHIN)
-            .await?;
-        let found = walfile
-            .as_deref()
-            .and_then(look::timeline_of_walfile)
-            .unwrap_or_default();
-        if found != reserved {
-            let why = "the server has already left recovery on that timeline".to_owned();
-            return Err(PgError::Timeline { reserved, found, why });
-        }
-        Ok(Position {
-            timeline: found,
-            lsn: current_flush(&session, doing).await?,
-        })
-    }
-
-    /// Writes a checkpoint and waits for it, up to ten minutes.
+    /// Performs a checkpoint, and waits for as long as it makes progress.
     ///
     /// # Errors
-    /// When the server refuses or does not finish it.
+    /// If the server refuses it, or it stalls.
     pub async fn checkpoint(&self) -> Result<(), PgError> {
-        let session = self.session(&[], SQL_WITHIN).await?;
-        session
-            .execute("perform a checkpoint", "CHECKPOINT", Duration::from_secs(600))
-            .await
+        self.timed_checkpoint().await.map(drop)
     }
 
-    /// On a primary: flushes the WAL and tells where it ends. Everything committed before the call lies before it.
+    /// The same, returning the duration of the checkpoint without that of the login.
     ///
     /// # Errors
-    /// On a standby, or when the server does not answer within a second.
+    /// As for [`Instance::checkpoint`].
+    pub async fn timed_checkpoint(&self) -> Result<Duration, PgError> {
+        let doing = "perform a checkpoint";
+        let session = self.session(&[], SQL_WITHIN).await?;
+        let begun = std::time::Instant::now();
+        self.while_writing(
+            doing,
+            CHECKPOINT_STALL,
+            session.execute(doing, "CHECKPOINT", NO_TIMEOUT),
+        )
+        .await?;
+        Ok(begun.elapsed())
+    }
+
+    /// On a primary: writes a WAL record, flushes it, and returns a position after it and after every earlier commit.
+    ///
+    /// # Errors
+    /// On a standby, or if the server does not respond.
     pub async fn current_wal_flush(&self) -> Result<Lsn, PgError> {
         let doing = "flush the WAL";
-        let session = self.session(&["synchronous_commit=local"], SQL_WITHIN).await?;
-        // Committing a transaction that has written something flushes everything before it.
-        session
-            .execute(
-                doing,
-                "SELECT pg_logical_emit_message(true, 'pgctl', '')",
-                SQL_WITHIN,
-            )
-            .await?;
-        current_flush(&session, doing).await
+        self.with_control(doing, SQL_WITHIN, move |open| {
+            async move {
+                let commit = "SELECT pg_logical_emit_message(true, 'pgctl', '')";
+                open.session.execute(doing, commit, NO_TIMEOUT).await?;
+                current_flush(&open.session, doing).await
+            }
+            .boxed()
+        })
+        .await
+    }
+}
+
+fn promoted(look: &Look, reserved: TimelineId) -> Result<Position, PgError> {
+    let timeline = look.walfile.as_deref().and_then(look::timeline_of_walfile);
+    match timeline.zip(look.flush) {
+        Some((timeline, lsn)) if timeline == reserved => Ok(Position { timeline, lsn }),
+        Some((found, _)) => Err(PgError::Timeline {
+            reserved,
+            found,
+            why: "the server has already left recovery on that timeline".to_owned(),
+        }),
+        None => Err(PgError::Sql {
+            doing: DOING,
+            why: "the server did not report its WAL position".to_owned(),
+        }),
     }
 }

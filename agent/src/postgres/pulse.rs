@@ -1,36 +1,27 @@
-//! Feeling the server's pulse: three small questions, each on sessions of its own, each with a deadline.
-//!
-//! An answer of any kind is life, also a refusal: what counts as silence is only a question that nobody takes, or
-//! that is not answered in time.
+//! Health probes of the server: a query on an open session, a new login, and a commit.
 
-use super::epoch_row::ONE_AT_A_TIME;
+use super::heartbeat::{self, NOW};
 use super::session::{Session, is_full};
 use super::{Instance, PgError};
 use agent_core::vitals::Connections;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const DOING: &str = "check whether the server responds";
-/// Sessions of clients, and how many they may have. `pg_stat_activity` is in shared memory: nothing is locked.
-const CONNECTIONS: &str = "SELECT (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'), \
+/// The number of client sessions, their limit, and whether an application is being served. This reads only shared memory.
+const CLIENTS: &str = "SELECT count(*), \
     current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int \
-    - coalesce(current_setting('reserved_connections', true)::int, 0)";
+    - coalesce(current_setting('reserved_connections', true)::int, 0), \
+    bool_or(application_name NOT LIKE 'pgctl-%' AND (state_change BETWEEN now() - interval '1.5 s' AND clock_timestamp() \
+      OR state = 'active' AND coalesce(wait_event_type IN ('Timeout', 'Client'), true))) \
+    FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
 /// Waits for no standby, and for no lock for long.
 const COMMIT_SETTINGS: [&str; 3] = [
     "synchronous_commit=local",
     "client_min_messages=warning",
     "lock_timeout=500ms",
 ];
-const CREATE: &str = "CREATE SCHEMA IF NOT EXISTS pgctl; \
-    CREATE TABLE IF NOT EXISTS pgctl.pulse (at timestamptz NOT NULL) WITH (fillfactor = 10)";
-/// As for the epoch's row: a table of that name that a lesser role owns could carry triggers.
-const SAFE: &str = "SELECT bool_and(r.rolsuper) FROM (\
-    SELECT nspowner AS owner FROM pg_namespace WHERE nspname = 'pgctl' UNION ALL \
-    SELECT relowner FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    WHERE n.nspname = 'pgctl' AND relname = 'pulse') o JOIN pg_roles r ON r.oid = o.owner";
-/// The row of a commit that is stuck is left alone, and another one is written.
-const UPDATE: &str = "UPDATE pgctl.pulse SET at = clock_timestamp() \
-    WHERE ctid = (SELECT ctid FROM pgctl.pulse LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING 1";
-const INSERT: &str = "INSERT INTO pgctl.pulse VALUES (clock_timestamp())";
+/// How often the agent's sequences are checked.
+const SETUP_EVERY: Duration = Duration::from_secs(60);
 
 /// What came of one question.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,41 +37,40 @@ pub enum Beat {
 /// A question on a session that is kept open.
 #[derive(Default)]
 pub struct KeptPulse {
-    session: Option<(i32, Session)>,
     /// The newest answer.
     pub connections: Option<Connections>,
+    /// An application's query was running or had just finished.
+    pub serves_clients: bool,
 }
 
 /// A commit on a session that is kept open.
 #[derive(Default)]
 pub struct CommitPulse {
     session: Option<(i32, Session)>,
-    /// The table is there and ours, on the server with this process id.
-    ready: Option<i32>,
+    /// The postmaster on which the sequences were last checked, and when.
+    checked: Option<(i32, Instant)>,
+    /// The time of the previous commit. A sequence is not transactional, so storing the current time would show a time
+    /// after the target of a point-in-time recovery.
+    previous: Option<i64>,
 }
 
 impl KeptPulse {
     /// Asks once, within `deadline`.
     pub async fn beat(&mut self, instance: &Instance, deadline: Duration) -> Beat {
+        *self = KeptPulse::default();
         let Some(pid) = instance.process().pid() else {
-            *self = KeptPulse::default();
             return Beat::Nothing;
         };
-        let result = self.ask(instance, pid, deadline).await;
-        if result.is_err() {
-            *self = KeptPulse::default();
+        let result = instance.control_values(DOING, CLIENTS, deadline).await;
+        if let Ok([used, limit, serves @ ..]) = result.as_deref() {
+            let numbers = used.parse().ok().zip(limit.parse().ok());
+            self.connections = numbers.map(|(used, limit)| Connections { used, limit });
+            self.serves_clients = serves == ["t"];
+        } else if !instance.control().is_open_to(pid) {
+            // A login that fails says nothing about open sessions.
+            return Beat::Nothing;
         }
-        instance.beat_of(pid, result)
-    }
-
-    async fn ask(&mut self, instance: &Instance, pid: i32, deadline: Duration) -> Result<(), PgError> {
-        let session = kept(&mut self.session, instance, pid, &[], deadline).await?;
-        let rows = session.rows(DOING, CONNECTIONS, deadline).await?;
-        let number = |column: usize| rows.first()?.get(column)?.as_deref()?.parse().ok();
-        self.connections = number(0)
-            .zip(number(1))
-            .map(|(used, limit)| Connections { used, limit });
-        Ok(())
+        instance.beat_of(pid, result.map(drop))
     }
 }
 
@@ -109,21 +99,31 @@ impl CommitPulse {
         if session.text(DOING, recovering, deadline).await?.as_deref() != Some("f") {
             return Ok(false);
         }
-        if self.ready != Some(pid) {
-            let there = "SELECT to_regclass('pgctl.pulse') IS NOT NULL";
-            if session.text(DOING, there, deadline).await?.as_deref() != Some("t") {
-                let create = format!("{ONE_AT_A_TIME}; {CREATE}");
-                session.execute(DOING, &create, deadline).await?;
+        if self
+            .checked
+            .is_none_or(|(of, at)| of != pid || at.elapsed() >= SETUP_EVERY)
+        {
+            self.checked = Some((pid, Instant::now()));
+            let setup = async {
+                heartbeat::create_sequences(session).await?;
+                heartbeat::replace_tables(session).await
+            };
+            match setup.await {
+                Err(error @ PgError::Sql { .. }) => {
+                    tracing::warn!(%error, "could not set up the commit probe")
+                }
+                other => other?,
             }
-            if session.text(DOING, SAFE, deadline).await?.as_deref() != Some("t") {
-                // The first row of an epoch says what to do about it.
-                return Ok(false);
-            }
-            self.ready = Some(pid);
         }
-        if session.rows(DOING, UPDATE, deadline).await?.is_empty() {
-            session.execute(DOING, INSERT, deadline).await?;
-        }
+        let time = self
+            .previous
+            .take()
+            .map_or_else(|| NOW.to_owned(), |time| time.to_string());
+        let set = format!("SELECT {NOW}, setval(to_regclass('pgctl.pulse_unix_us'), {time})");
+        self.previous = session
+            .text(DOING, &set, deadline)
+            .await?
+            .and_then(|now| now.parse().ok());
         Ok(true)
     }
 }
@@ -147,6 +147,19 @@ impl Instance {
             }),
         };
         self.beat_of(pid, result)
+    }
+
+    /// Whether the postmaster can run. One that cannot accepts no connections, while open sessions continue.
+    #[must_use]
+    pub fn postmaster_beat(&self) -> Beat {
+        match self.postmaster_process() {
+            None => Beat::Nothing,
+            Some(process) if process.is_stopped() => Beat::Silent("it is stopped by a signal".to_owned()),
+            Some(process) if process.waits_for_io() => {
+                Beat::Silent("it is in uninterruptible sleep".to_owned())
+            }
+            Some(_) => Beat::Answered,
+        }
     }
 
     /// How many starts of the server did not last, since this agent started: it ended within half a minute, and nobody had

@@ -5,12 +5,14 @@ use super::instance::Confirmed;
 use super::owned_settings::{CLIENTS, Owned, same_value};
 use super::process::Postmaster;
 use super::session::Session;
-use super::{Instance, PgError, ServerConf};
+use super::{Instance, PgError, SLOT_PREFIX, ServerConf};
+use agent_core::cluster::SyncRule;
 use agent_core::pg::Lsn;
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// How long a server may take to put a reload into force.
 const IN_FORCE_WITHIN: Duration = Duration::from_secs(5);
@@ -19,9 +21,13 @@ const WALSENDERS_WITHIN: Duration = Duration::from_millis(300);
 /// When the server's program is asked what it has against the configuration: most reloads are done long before.
 const ASK_AFTER: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
-const SQL_WITHIN: Duration = Duration::from_secs(1);
+const SQL_WITHIN: Duration = Duration::from_secs(5);
+const POSTMASTER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The control session's backend and, in recovery, the startup process.
+const RELOAD_FIRST: &str = "SELECT pg_backend_pid() UNION ALL \
+    SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND pg_is_in_recovery()";
 
-/// The settings that may change while the server runs, all read by a fresh session as the server's processes have them.
+/// The settings that may change while the server runs.
 const DYNAMIC: [&str; 7] = [
     CLIENTS,
     "primary_conninfo",
@@ -33,9 +39,9 @@ const DYNAMIC: [&str; 7] = [
 ];
 
 impl Instance {
-    /// Writes the configuration if it differs, has the server read it, and returns once it is in force: seen by a fresh
-    /// session (which shows that the postmaster has read it and told its children), and by every walsender where the
-    /// synchronous set has changed. True if anything was changed. Without a server only the files are written.
+    /// Writes the configuration if it differs, has the server read it, and returns once it is in force: seen by the control
+    /// session, and by every walsender where the synchronous set has changed. This needs no new login.
+    /// True if anything was changed. Without a server only the files are written.
     ///
     /// # Errors
     /// When it is not in force within a few seconds; the files are written and the server was told, so another call
@@ -78,22 +84,57 @@ impl Instance {
     ) -> Result<(), PgError> {
         self.set_confirmed(None);
         postmaster.signal(Signal::SIGHUP)?;
-        let session = self.wait_in_force(conf).await?;
+        let first = self
+            .control_values("reload the configuration", RELOAD_FIRST, SQL_WITHIN)
+            .await?;
+        let names_before = known.map(|known| known.conf.synchronous_standby_names);
+        // A process that still has the old settings cannot acknowledge a commit on a standby or during a promotion.
+        let acknowledges = first.len() == 1 && names_before != Some(SyncRule::unsatisfiable());
+        if acknowledges || conf.refuse_clients {
+            self.wait_for_postmaster().await?;
+        } else {
+            self.signal_children(&first, Signal::SIGHUP);
+        }
+        self.wait_in_force(conf).await?;
         self.memory().settings_changed();
         if changed {
-            self.check_access_rules(&session, conf).await?;
+            self.check_access_rules(conf).await?;
         }
         if conf.refuse_clients {
-            self.end_clients(&session).await?;
+            self.end_clients().await?;
         }
-        if known.is_none_or(|known| known.conf.synchronous_standby_names != conf.synchronous_standby_names) {
-            settle_walsenders(&session).await?;
+        if acknowledges && names_before.as_ref() != Some(&conf.synchronous_standby_names) {
+            settle_walsenders(self).await?;
         }
         self.set_confirmed(Some(Confirmed {
             postmaster: postmaster.pid,
             conf: conf.clone(),
         }));
         Ok(())
+    }
+
+    /// Returns once the postmaster has handled the signals sent so far and passed them on, which it does before it accepts
+    /// another connection. An SSL request is answered without authentication or catalog access.
+    async fn wait_for_postmaster(&self) -> Result<(), PgError> {
+        let path = self
+            .config()
+            .socket_dir
+            .join(format!(".s.PGSQL.{}", self.config().port));
+        let handshake = async {
+            let mut request = bytes::BytesMut::new();
+            postgres_protocol::message::frontend::ssl_request(&mut request);
+            let mut socket = tokio::net::UnixStream::connect(&path).await?;
+            socket.write_all(&request).await?;
+            socket.read_u8().await.map(drop)
+        };
+        let answer = tokio::time::timeout(POSTMASTER_TIMEOUT, handshake).await;
+        answer
+            .unwrap_or_else(|late| Err(late.into()))
+            .map_err(|error| PgError::Connect {
+                to: path.display().to_string(),
+                why: error.to_string(),
+                answered: false,
+            })
     }
 
     pub(super) async fn off_thread<T: Send + 'static>(
@@ -108,24 +149,28 @@ impl Instance {
         })?
     }
 
-    /// Opens fresh sessions until one has all dynamic settings as wanted, and gives that one.
-    async fn wait_in_force(&self, conf: &ServerConf) -> Result<Session, PgError> {
+    /// Waits until the control session has all dynamic settings as wanted.
+    async fn wait_in_force(&self, conf: &ServerConf) -> Result<(), PgError> {
         let begun = Instant::now();
         let wanted: Vec<Owned> = self
             .owned_settings(conf)
             .into_iter()
             .filter(|owned| DYNAMIC.contains(&owned.name))
             .collect();
-        let (mut reset, mut asked) = (false, false);
+        let (mut reset, mut asked, mut reloaded) = (false, false, false);
         loop {
             let why = match self.differing(&wanted).await {
-                Ok((session, differing)) if differing.is_empty() => return Ok(session),
-                Ok((session, differing)) => {
+                // The configuration may have been reloaded once more below.
+                Ok(differing) if differing.is_empty() && (reset || reloaded) => {
+                    return self.wait_for_postmaster().await;
+                }
+                Ok(differing) if differing.is_empty() => return Ok(()),
+                Ok(differing) => {
                     let altered: Vec<&Difference> =
                         differing.iter().filter(|one| one.by_alter_system).collect();
                     if !altered.is_empty() && !reset {
                         reset = true;
-                        self.reset_altered(&session, &altered).await?;
+                        self.reset_altered(&altered).await?;
                     }
                     differing
                         .iter()
@@ -138,6 +183,7 @@ impl Instance {
             if begun.elapsed() >= ASK_AFTER && !asked {
                 asked = true;
                 if self.leave_refused_out(conf).await? {
+                    reloaded = true;
                     self.have_it_read()?;
                 }
             }
@@ -153,8 +199,7 @@ impl Instance {
         }
     }
 
-    async fn differing(&self, wanted: &[Owned]) -> Result<(Session, Vec<Difference>), PgError> {
-        let session = self.session(&[], SQL_WITHIN).await?;
+    async fn differing(&self, wanted: &[Owned]) -> Result<Vec<Difference>, PgError> {
         let names: Vec<String> = wanted.iter().map(|owned| sql_literal(owned.name)).collect();
         let sql = format!(
             "SELECT name, current_setting(name), sourcefile LIKE '%/postgresql.auto.conf' \
@@ -162,8 +207,8 @@ impl Instance {
              UNION ALL SELECT '{CLIENTS}', coalesce(current_setting('{CLIENTS}', true), ''), false",
             names.join(", ")
         );
-        let rows = session
-            .rows("read the current settings", &sql, SQL_WITHIN)
+        let rows = self
+            .control_rows("read the current settings", &sql, SQL_WITHIN)
             .await?;
         let found: BTreeMap<String, (String, bool)> = rows
             .into_iter()
@@ -182,11 +227,11 @@ impl Instance {
                 by_alter_system,
             })
         });
-        Ok((session, differing.collect()))
+        Ok(differing.collect())
     }
 
     /// Takes back what ALTER SYSTEM has set over an owned setting, which before version 17 cannot be forbidden.
-    async fn reset_altered(&self, session: &Session, altered: &[&Difference]) -> Result<(), PgError> {
+    async fn reset_altered(&self, altered: &[&Difference]) -> Result<(), PgError> {
         for difference in altered {
             tracing::warn!(
                 name = difference.name,
@@ -194,8 +239,7 @@ impl Instance {
                 "reverted an ALTER SYSTEM change to a setting managed by the agent"
             );
             let sql = format!("ALTER SYSTEM RESET {}", quote_name(difference.name));
-            session
-                .execute("revert an ALTER SYSTEM change", &sql, SQL_WITHIN)
+            self.control_rows("revert an ALTER SYSTEM change", &sql, SQL_WITHIN)
                 .await?;
         }
         self.have_it_read()
@@ -207,14 +251,13 @@ impl Instance {
     /// What it refuses there: it then goes on with what it had.
     pub async fn read_configuration(&self) -> Result<(), PgError> {
         const DOING: &str = "read the configuration files";
-        let session = self.session(&[], SQL_WITHIN).await?;
         // Both views read the files at the moment of the question. What waits for a restart is no mistake.
         let asked = "SELECT format('%s, line %s: %s %s', f.sourcefile, f.sourceline, f.name, f.error) FROM pg_file_settings f \
              LEFT JOIN pg_settings s ON lower(s.name) = lower(f.name) \
              WHERE f.error IS NOT NULL AND s.context IS DISTINCT FROM 'postmaster' \
              UNION ALL SELECT format('pg_hba.conf, line %s: %s', line_number, error) FROM pg_hba_file_rules \
              WHERE error IS NOT NULL AND type IS NULL";
-        let refused = session.rows(DOING, asked, SQL_WITHIN).await?;
+        let refused = self.control_rows(DOING, asked, SQL_WITHIN).await?;
         let refused: Vec<String> = refused.into_iter().flatten().flatten().collect();
         if !refused.is_empty() {
             return Err(PgError::Sql {
@@ -223,8 +266,7 @@ impl Instance {
             });
         }
         self.have_it_read()?;
-        // The postmaster handles the signal, and passes it on, before it accepts another connection.
-        self.session(&[], SQL_WITHIN).await?;
+        self.wait_for_postmaster().await?;
         self.memory().settings_changed();
         Ok(())
     }
@@ -239,7 +281,7 @@ impl Instance {
     }
 
     /// One access rule that the server refuses makes it keep all of the old ones, and refuse its next start.
-    async fn check_access_rules(&self, session: &Session, conf: &ServerConf) -> Result<(), PgError> {
+    async fn check_access_rules(&self, conf: &ServerConf) -> Result<(), PgError> {
         // Files can include others from 16 on. A rule that has a type was taken: the server only warns of it, as of `hostssl`
         // while `ssl` is off.
         let file = if self.major() >= 16 { "file_name" } else { "NULL" };
@@ -247,8 +289,8 @@ impl Instance {
             "SELECT {file}, line_number, error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL \
              ORDER BY line_number"
         );
-        let refused = session
-            .rows("read the pg_hba.conf entries", &sql, SQL_WITHIN)
+        let refused = self
+            .control_rows("read the pg_hba.conf entries", &sql, SQL_WITHIN)
             .await?;
         if refused.is_empty() {
             return Ok(());
@@ -287,56 +329,37 @@ impl std::fmt::Display for Difference {
 
 /// Returns once no walsender works by an older synchronous set.
 ///
-/// A fresh session proves that each was signalled, but one that is busy reads the new set only at the head of its loop,
+/// The postmaster has signaled each, but one that is busy reads the new set only at the head of its loop,
 /// and by the old set could release a commit that the new one does not cover. A standby that has confirmed WAL written
 /// after the reload was answered by a walsender that has passed that point. One that shows no such sign is ended; its
 /// standby connects again.
-async fn settle_walsenders(session: &Session) -> Result<(), PgError> {
+async fn settle_walsenders(instance: &Instance) -> Result<(), PgError> {
     let doing = "apply the synchronous set to the WAL senders";
-    let standby = session
-        .text(doing, "SELECT pg_is_in_recovery()", SQL_WITHIN)
-        .await?;
-    if standby.as_deref() == Some("t") {
-        return Ok(());
-    }
-    let present = "SELECT pid FROM pg_stat_replication WHERE state IN ('streaming', 'catchup')";
-    let pids: Vec<String> = session
-        .rows(doing, present, SQL_WITHIN)
-        .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect();
+    // Consumers and base backups that the set does not list cannot release a commit, and confirm at their own pace.
+    let present = format!(
+        "SELECT pid FROM pg_stat_get_wal_senders() sender WHERE state IN ('streaming', 'catchup') AND NOT pg_is_in_recovery() \
+         AND (sync_priority > 0 OR EXISTS (SELECT FROM pg_get_replication_slots() \
+         WHERE active_pid = sender.pid AND slot_type = 'physical' AND starts_with(slot_name, '{SLOT_PREFIX}')))"
+    );
+    let pids = instance.control_values(doing, &present, SQL_WITHIN).await?;
     if pids.is_empty() {
         return Ok(());
     }
-    let write = "SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'pgctl', '')";
-    session.execute(doing, write, SQL_WITHIN).await?;
-    let mark = current_flush(session, doing).await?;
+    let mark = instance.current_wal_flush().await?;
     let unproven = format!(
-        "SELECT pid FROM pg_stat_replication WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{mark}')",
+        "SELECT pid FROM pg_stat_get_wal_senders() WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{mark}')",
         pids.join(", ")
     );
     let begun = Instant::now();
     let mut ended = false;
     loop {
-        let left: Vec<String> = session
-            .rows(doing, &unproven, SQL_WITHIN)
-            .await?
-            .into_iter()
-            .flatten()
-            .flatten()
-            .collect();
+        let left = instance.control_values(doing, &unproven, SQL_WITHIN).await?;
         if left.is_empty() {
             return Ok(());
         }
         if begun.elapsed() >= WALSENDERS_WITHIN && !ended {
             ended = true;
-            let sql = format!(
-                "SELECT pg_terminate_backend(pid) FROM unnest(ARRAY[{}]::int[]) pid",
-                left.join(", ")
-            );
-            session.rows(doing, &sql, SQL_WITHIN).await?;
+            instance.signal_children(&left, Signal::SIGTERM);
         }
         if begun.elapsed() >= IN_FORCE_WITHIN {
             let why = format!("WAL senders {} neither respond nor exit", left.join(", "));

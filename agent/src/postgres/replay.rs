@@ -4,10 +4,12 @@
 //! first, so that no truncated timeline is ever created, archived or followed.
 
 use super::look::Look;
+use super::write_progress::WriteProgress;
 use super::{Instance, PgError, ServerConf, wal_files};
 use agent_core::pg::{Lsn, Position};
+use nix::sys::signal::Signal;
 use std::sync::PoisonError;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const DOING: &str = "replay the received WAL";
 const POLL: Duration = Duration::from_millis(5);
@@ -15,15 +17,18 @@ const SQL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it waiting
 /// for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the limit.
 const UNREADABLE_AFTER: u32 = 400;
-/// How long queries may block replay before their sessions are terminated.
-const READER_GRACE: Duration = Duration::from_millis(200);
-const TERMINATE_READERS: &str = "SELECT pg_terminate_backend(reader.pid) \
-    FROM pg_stat_activity reader, pg_stat_activity startup \
-    WHERE startup.backend_type = 'startup' AND reader.backend_type = 'client backend' AND reader.pid <> pg_backend_pid() \
-    AND CASE WHEN startup.wait_event_type = 'Lock' THEN reader.pid IN (SELECT held.pid FROM pg_locks held \
-        JOIN pg_locks wanted USING (database, relation) WHERE wanted.pid = startup.pid AND NOT wanted.granted) \
-      WHEN startup.wait_event_type = 'BufferPin' OR startup.wait_event LIKE 'RecoveryConflict%' \
-      THEN reader.xact_start IS NOT NULL END";
+/// Terminates the sessions that the startup process waits for. Returns their process IDs.
+/// `pg_locks` shows every open transaction, even with `track_activities` off.
+const TERMINATE_READERS: &str = "SELECT reader.pid \
+    FROM pg_stat_get_activity(NULL) reader, pg_stat_get_activity(NULL) startup \
+    WHERE startup.backend_type = 'startup' AND CASE \
+      WHEN startup.backend_type <> 'startup' OR reader.datid IS NULL OR reader.application_name = 'pgctl-agent' THEN false \
+      WHEN CASE WHEN startup.wait_event_type = 'Lock' THEN reader.pid IN (SELECT held.pid FROM pg_locks held \
+          JOIN pg_locks wanted USING (database, relation) WHERE wanted.pid = startup.pid AND NOT wanted.granted) \
+        WHEN startup.wait_event = 'RecoveryConflictSnapshot' THEN reader.backend_xmin IS NOT NULL \
+        WHEN startup.wait_event IN ('BufferPin', 'RecoveryConflictTablespace') \
+          THEN reader.pid IN (SELECT pid FROM pg_locks WHERE locktype = 'virtualxid') END \
+      THEN pg_terminate_backend(reader.pid) END";
 
 impl Instance {
     /// Waits until this standby has replayed every complete record before `end`, for as long as replay makes progress.
@@ -31,12 +36,15 @@ impl Instance {
     /// # Errors
     /// [`PgError::DamagedWal`] if it cannot read them; [`PgError::Deadline`] if replay stalls for `stall_timeout`.
     pub async fn replay_to(&self, end: Position, stall_timeout: Duration) -> Result<(), PgError> {
-        let (mut replayed, mut since, mut starved) = (None, Instant::now(), 0);
+        let (mut replayed, mut starved) = (None, 0);
+        // One record can take long: CREATE DATABASE copies a whole directory.
+        let mut progress = WriteProgress::of(&["startup"]);
         loop {
             match self.ask(SQL_TIMEOUT).await {
                 Ok(look) if look.replay >= Some(end.lsn) => return Ok(()),
                 Ok(look) if look.replay > replayed => {
-                    (replayed, since, starved) = (look.replay, Instant::now(), 0)
+                    (replayed, starved) = (look.replay, 0);
+                    progress.advance();
                 }
                 Ok(Look { replay: Some(at), .. })
                     if self
@@ -64,15 +72,10 @@ impl Instance {
                         });
                     }
                 }
-                // At a recovery target, resuming would end recovery.
-                Ok(look) if look.paused == Some(true) && look.has_target == Some(false) => {
-                    self.unblock_replay("SELECT pg_wal_replay_resume()").await;
-                }
-                Ok(_) if since.elapsed() >= READER_GRACE => self.unblock_replay(TERMINATE_READERS).await,
                 Err(error) if self.process().pid().is_none() => return Err(error),
                 Ok(_) | Err(_) => {}
             }
-            if since.elapsed() >= stall_timeout {
+            if progress.stalled_for(self) >= stall_timeout {
                 let why = format!("replay made no progress toward {end}");
                 return Err(PgError::Deadline {
                     doing: DOING,
@@ -117,17 +120,27 @@ impl Instance {
             .unwrap_or(position)
     }
 
-    /// The next poll repeats a statement that failed.
-    async fn unblock_replay(&self, sql: &str) {
-        let run = async {
-            self.kept_session(SQL_TIMEOUT)
-                .await?
-                .session
-                .execute(DOING, sql, SQL_TIMEOUT)
-                .await
-        };
-        if let Err(error) = run.await {
-            tracing::debug!(%error, "could not unblock replay");
+    /// Terminates the sessions that block replay now, and returns their process IDs. With `resume`, also ends a replay pause.
+    ///
+    /// # Errors
+    /// If the server does not respond.
+    pub async fn unblock_replay(&self, resume: bool) -> Result<Vec<String>, PgError> {
+        let look = self.ask(SQL_TIMEOUT).await?;
+        if !look.standby || look.waits_for_wal() {
+            return Ok(Vec::new());
         }
+        // At a recovery target, resuming would end recovery.
+        if resume && look.paused == Some(true) && look.has_target == Some(false) {
+            self.control_rows(DOING, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
+                .await?;
+        }
+        let terminated = self.control_values(DOING, TERMINATE_READERS, SQL_TIMEOUT).await?;
+        let waiting = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
+        // The startup process sleeps for up to a second between its checks, unless a signal wakes it.
+        self.signal_children(
+            &self.control_values(DOING, waiting, SQL_TIMEOUT).await?,
+            Signal::SIGUSR1,
+        );
+        Ok(terminated)
     }
 }

@@ -5,8 +5,7 @@ use pg_tls::Tls;
 use std::future::Future;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::{DbError, SqlState};
@@ -18,7 +17,12 @@ const APPLICATION: &str = "pgctl-agent";
 /// The database that the agents keep their few objects in, unless it was renamed.
 const DATABASE: &str = "postgres";
 /// It is there on every server. `CREATE DATABASE` needs it for itself, so that nobody may stay in it.
-const TEMPLATE: &str = "template1";
+pub(super) const TEMPLATE: &str = "template1";
+/// For work that its caller supervises in another way.
+pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+/// A login that waits for a lock occupies a backend even after its client has left, so the agent never leaves one, and
+/// starts no more than this many at a time in each database.
+const MAX_PENDING_LOGINS: usize = 3;
 
 /// One session. Dropping it closes the connection without a cancel request: a wait for a synchronous standby that
 /// was going on goes on in the server, and nothing is released early.
@@ -259,24 +263,6 @@ fn is_without_database(error: &PgError) -> bool {
     matches!(error, PgError::Connect { why, answered: true, .. } if codes.iter().any(|code| why.contains(code.code())))
 }
 
-/// The session that is kept open between looks, with the postmaster it belongs to.
-#[derive(Default)]
-pub struct KeptSession {
-    current: Mutex<Option<Arc<Kept>>>,
-}
-
-pub struct Kept {
-    pub postmaster: i32,
-    pub session: Session,
-    pub look: Statement,
-}
-
-impl KeptSession {
-    pub async fn forget(&self) {
-        *self.current.lock().await = None;
-    }
-}
-
 impl Instance {
     /// Runs statements on a connection of their own and gives the rows as text, for diagnostics.
     ///
@@ -313,13 +299,29 @@ impl Instance {
 
     /// A fresh session of the agent's over the unix socket, with more `settings` in its startup packet.
     pub(super) async fn session(&self, settings: &[&str], deadline: Duration) -> Result<Session, PgError> {
-        let settings = [&["default_transaction_read_only=off"], settings].concat();
+        // Without a lock timeout, each statement that timed out here would leave its backend waiting.
+        let settings = [
+            &["default_transaction_read_only=off", "lock_timeout=4s"],
+            settings,
+        ]
+        .concat();
         self.session_as_others(&settings, deadline).await
     }
 
     /// The same with one database, of whatever name.
     pub(super) async fn session_in(&self, database: &str, deadline: Duration) -> Result<Session, PgError> {
-        let startup = [self.startup(), vec!["default_transaction_read_only=off"]].concat();
+        self.agent_session(database, &["default_transaction_read_only=off"], deadline)
+            .await
+    }
+
+    /// A superuser session in `database`, with more `settings` in its startup packet.
+    pub(super) async fn agent_session(
+        &self,
+        database: &str,
+        settings: &[&str],
+        deadline: Duration,
+    ) -> Result<Session, PgError> {
+        let startup = [&self.startup(), settings].concat();
         self.session_as(
             &self.config().superuser,
             database,
@@ -347,7 +349,11 @@ impl Instance {
     }
 
     /// The same, which is read-only where those of clients are.
-    async fn session_as_others(&self, settings: &[&str], deadline: Duration) -> Result<Session, PgError> {
+    pub(super) async fn session_as_others(
+        &self,
+        settings: &[&str],
+        deadline: Duration,
+    ) -> Result<Session, PgError> {
         let startup = [&self.startup(), settings].concat();
         let begun = Instant::now();
         let superuser = &self.config().superuser;
@@ -430,39 +436,33 @@ impl Instance {
             .join(format!(".s.PGSQL.{}", config.port))
             .display()
             .to_string();
-        Session::open(&libpq, to, deadline).await
-    }
-
-    /// The kept session to the present postmaster, opened if there is none.
-    pub(super) async fn kept_session(&self, deadline: Duration) -> Result<Arc<Kept>, PgError> {
-        let begun = Instant::now();
-        let late = |_| PgError::Deadline {
-            doing: "acquire the monitoring session",
-            after: deadline,
-            why: "another status query is still waiting for the server".to_owned(),
+        let why = format!(
+            "no response from {to}; the server may be overloaded or hung, or a system catalog may be locked"
+        );
+        let permits = {
+            let mut logins = self
+                .memory()
+                .logins
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            let permits = logins.entry(database.to_owned());
+            Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(MAX_PENDING_LOGINS))))
         };
-        let mut current = tokio::time::timeout(deadline, self.kept().current.lock())
+        let login = async {
+            let permit = permits.acquire_owned().await;
+            tokio::spawn(async move {
+                let _permit = permit;
+                Session::open(&libpq, to, NO_TIMEOUT).await
+            })
             .await
-            .map_err(late)?;
-        let postmaster = self.process().pid().unwrap_or_default();
-        let fits = |kept: &&Arc<Kept>| kept.postmaster == postmaster && !kept.session.is_closed();
-        if let Some(kept) = current.as_ref().filter(fits) {
-            return Ok(Arc::clone(kept));
+        };
+        match tokio::time::timeout(deadline, login).await {
+            Ok(Ok(session)) => session,
+            Ok(Err(_)) | Err(_) => Err(PgError::Deadline {
+                doing: "connect",
+                after: deadline,
+                why,
+            }),
         }
-        *current = None;
-        let session = self
-            .session_as_others(&[], deadline.saturating_sub(begun.elapsed()))
-            .await?;
-        let left = deadline.saturating_sub(begun.elapsed());
-        let look = session
-            .prepare("query the server status", super::look::LOOK, left)
-            .await?;
-        let kept = Arc::new(Kept {
-            postmaster,
-            session,
-            look,
-        });
-        *current = Some(Arc::clone(&kept));
-        Ok(kept)
     }
 }

@@ -7,7 +7,7 @@
 //! | `server` | a kept session, a fresh one, a commit |
 //! | `disk`, `volume` | a write that goes through to the disk; where it goes, and how much room there is |
 //! | `ballast` | what is kept allocated, to be given up when the disk is full |
-//! | `incidents` | what happened lately: starts that did not last, hangs |
+//! | `incidents` | what happened lately: starts that did not last |
 //!
 //! *Invariant:* [`Probing::vitals`] touches neither disk nor server, and waits for nobody who does.
 //! *Invariant:* nothing is decided here.
@@ -20,16 +20,13 @@ mod stopwatch;
 mod volume;
 
 use crate::postgres::Instance;
-use agent_core::ids::Epoch;
+use agent_core::pg::Position;
 use agent_core::vitals::{CRASH_WINDOW_MS, Connections, Disk, Vitals};
 use incidents::Incidents;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use stopwatch::Stopwatch;
-
-/// How long ago a hang may lie to count.
-const HANG_WINDOW: Duration = Duration::from_secs(600);
 
 /// The probes of one server. Dropping the last clone ends their threads, each at the end of what it waits for.
 #[derive(Clone)]
@@ -61,7 +58,10 @@ struct Shared {
     /// What the ballast on each volume shall be, bytes.
     ballast: AtomicU64,
     crashes: Mutex<Incidents>,
-    hangs: Mutex<(Epoch, Incidents)>,
+    postmaster: Mutex<Stopwatch>,
+    client_served: Mutex<Option<Instant>>,
+    /// The furthest known WAL position, and when it was first seen.
+    wal_end: Mutex<Option<(Position, Instant)>>,
 }
 
 /// One disk probe's.
@@ -80,7 +80,6 @@ impl Probing {
     pub fn start(instance: &Instance, ballast_bytes: u64) -> std::io::Result<Probing> {
         let shared = Arc::new(Shared {
             crashes: Mutex::new(Incidents::within(Duration::from_millis(CRASH_WINDOW_MS))),
-            hangs: Mutex::new((Epoch(0), Incidents::within(HANG_WINDOW))),
             // Set before the first probe, which would otherwise delete the existing ballast file.
             ballast: AtomicU64::new(ballast_bytes),
             ..Shared::default()
@@ -113,6 +112,7 @@ impl Probing {
         crashes.count_up_to(total, now);
         let (happened, last) = crashes.lately(now);
         drop(crashes);
+        let ms_since = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
         Vitals {
             kept: lock(&shared.kept).tick(now),
             fresh: lock(&shared.fresh).tick(now),
@@ -121,7 +121,10 @@ impl Probing {
             disks,
             crashes: happened,
             crashed_ms_ago: last.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
-            hangs: lock(&shared.hangs).1.lately(now).0,
+            hangs: 0,
+            postmaster: lock(&shared.postmaster).tick(now),
+            client_served_ms_ago: lock(&shared.client_served).map(ms_since),
+            wal_advanced_ms_ago: lock(&shared.wal_end).map(|(_, at)| ms_since(at)),
         }
     }
 
@@ -130,12 +133,11 @@ impl Probing {
         self.running.shared.ballast.store(bytes, Ordering::SeqCst);
     }
 
-    /// Takes note that the server is ended under `epoch` because it hangs.
-    pub fn note_hang(&self, epoch: Epoch) {
-        let mut hangs = lock(&self.running.shared.hangs);
-        if hangs.0 < epoch {
-            hangs.0 = epoch;
-            hangs.1.happened(Instant::now());
+    /// Records a WAL position of this server or of a standby.
+    pub fn note_wal(&self, position: Position) {
+        let mut end = lock(&self.running.shared.wal_end);
+        if end.is_none_or(|(known, _)| known.timeline != position.timeline || known.lsn < position.lsn) {
+            *end = Some((position, Instant::now()));
         }
     }
 }

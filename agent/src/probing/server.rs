@@ -2,16 +2,14 @@
 
 use super::stopwatch::Stopwatch;
 use super::{Shared, lock};
-use crate::postgres::{Beat, CommitPulse, Instance, KeptPulse};
+use crate::postgres::{Beat, CommitPulse, Instance, KeptPulse, NO_TIMEOUT};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often each question is asked.
 const EVERY: Duration = Duration::from_secs(1);
-/// How long one question may take before it is given up and asked anew.
+/// Only the query on the open session has a timeout. An abandoned login or commit would leave its backend behind.
 const DEADLINE: Duration = Duration::from_secs(1);
-/// The same for a commit, which waits for a disk that may be slow and alive.
-const COMMIT_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Starts the three threads.
 pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Result<()> {
@@ -21,13 +19,17 @@ pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Resul
         while !shared.stopped() {
             timed(&shared.kept, pulse.beat(&server, DEADLINE)).await;
             *lock(&shared.connections) = pulse.connections;
+            if pulse.serves_clients {
+                *lock(&shared.client_served) = Some(Instant::now());
+            }
+            timed(&shared.postmaster, async { server.postmaster_beat() }).await;
             tokio::time::sleep(EVERY).await;
         }
     })?;
     let server = instance.clone();
     thread("probe-fresh", shared, async move |shared: &Shared| {
         while !shared.stopped() {
-            timed(&shared.fresh, server.fresh_beat(DEADLINE)).await;
+            timed(&shared.fresh, server.fresh_beat(NO_TIMEOUT)).await;
             tokio::time::sleep(EVERY).await;
         }
     })?;
@@ -35,7 +37,7 @@ pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Resul
     thread("probe-commit", shared, async move |shared: &Shared| {
         let mut pulse = CommitPulse::default();
         while !shared.stopped() {
-            timed(&shared.commit, pulse.beat(&server, COMMIT_DEADLINE)).await;
+            timed(&shared.commit, pulse.beat(&server, NO_TIMEOUT)).await;
             tokio::time::sleep(EVERY).await;
         }
     })
@@ -50,9 +52,10 @@ where
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(move || runtime.block_on(work(&shared)))?;
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        crate::hardening::raise_thread_priority();
+        runtime.block_on(work(&shared));
+    })?;
     Ok(())
 }
 

@@ -144,7 +144,7 @@ fn settings_of_roles_and_databases_do_not_reach_the_agent() {
         until_up(&agent, &conf(None)).await;
         agent.write_epoch_row(Epoch(4), PATIENCE).await.unwrap();
         assert_eq!(value(&agent, "SELECT current_database()").await, "prod");
-        assert_eq!(value(&agent, "SELECT count(*) FROM pgctl.epochs").await, "2");
+        assert_eq!(value(&agent, "SELECT last_value FROM pgctl.epoch").await, "4");
     });
 }
 

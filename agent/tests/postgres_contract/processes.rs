@@ -33,11 +33,7 @@ fn a_new_cluster_becomes_a_primary_that_takes_a_row() {
         let lsn = node.pg.write_epoch_row(Epoch(7), PATIENCE).await.unwrap();
         node.pg.write_epoch_row(Epoch(7), PATIENCE).await.unwrap();
         assert!(lsn > position.lsn);
-        assert_eq!(
-            node.value("SELECT string_agg(epoch || node, ',') FROM pgctl.epochs")
-                .await,
-            "7n1"
-        );
+        assert_eq!(node.value("SELECT last_value FROM pgctl.epoch").await, "7");
         assert!(node.pg.current_wal_flush().await.unwrap() >= lsn);
         node.pg.ensure_roles().await.unwrap();
         node.pg.ensure_roles().await.unwrap();

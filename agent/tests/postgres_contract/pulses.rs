@@ -48,9 +48,13 @@ fn a_stopped_postmaster_serves_old_sessions_and_no_new_ones() {
 }
 
 #[test]
-fn a_commit_waits_for_no_standby_and_for_no_lock() {
+fn the_commit_probe_waits_for_no_standby_and_replaces_the_published_tables() {
     on_each_version(|bench| async move {
         let node = bench.primary("n1", 2).await;
+        let released = "CREATE SCHEMA pgctl; CREATE TABLE pgctl.pulse (at timestamptz NOT NULL); \
+            CREATE TABLE pgctl.epochs (epoch bigint PRIMARY KEY, node text NOT NULL, at timestamptz NOT NULL); \
+            CREATE PUBLICATION everything FOR ALL TABLES";
+        node.pg.run_sql(released).await.unwrap();
         let strict = ServerConf {
             synchronous_standby_names: "ANY 1 (\"nobody\")".to_owned(),
             ..conf(None)
@@ -60,49 +64,14 @@ fn a_commit_waits_for_no_standby_and_for_no_lock() {
         for _ in 0..3 {
             assert_eq!(commit.beat(&node.pg, LONG).await, Beat::Answered);
         }
-        assert_eq!(node.value("SELECT count(*) FROM pgctl.pulse").await, "1");
-        // A commit that is stuck holds its row; a new session writes another.
-        let pg = node.pg.clone();
-        let stuck = tokio::spawn(async move {
-            let _ = pg
-                .run_sql("BEGIN; UPDATE pgctl.pulse SET at = at; SELECT pg_sleep(20); ROLLBACK")
-                .await;
-        });
-        until_locked(&node, "RowExclusiveLock").await;
-        assert_eq!(CommitPulse::default().beat(&node.pg, LONG).await, Beat::Answered);
-        assert_eq!(node.value("SELECT count(*) FROM pgctl.pulse").await, "2");
-        end_sleepers(&node).await;
-        stuck.await.unwrap();
-        let pg = node.pg.clone();
-        let locked = tokio::spawn(async move {
-            let _ = pg
-                .run_sql("BEGIN; LOCK TABLE pgctl.pulse; SELECT pg_sleep(20); ROLLBACK")
-                .await;
-        });
-        until_locked(&node, "AccessExclusiveLock").await;
-        // Refused for the lock, which is an answer.
-        assert_eq!(commit.beat(&node.pg, LONG).await, Beat::Answered);
-        end_sleepers(&node).await;
-        locked.await.unwrap();
+        let recent = "SELECT max(at) BETWEEN pg_postmaster_start_time() AND now() FROM pgctl.pulse";
+        assert_eq!(node.value(recent).await, "t");
+        assert_eq!(
+            node.value("SELECT string_agg(tablename, ',') FROM pg_publication_tables")
+                .await,
+            "t"
+        );
     });
-}
-
-async fn end_sleepers(node: &Node) {
-    let sql = "SELECT bool_and(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-    assert_eq!(node.value(sql).await, "t");
-}
-
-/// Waits until a sleeping session holds such a lock on the table of the pulse.
-async fn until_locked(node: &Node, mode: &str) {
-    let begun = std::time::Instant::now();
-    let sql = format!(
-        "SELECT count(*) FROM pg_locks l JOIN pg_stat_activity a USING (pid) WHERE l.granted AND l.mode = '{mode}' \
-         AND l.relation = to_regclass('pgctl.pulse') AND a.wait_event = 'PgSleep'"
-    );
-    while node.value(&sql).await == "0" {
-        assert!(begun.elapsed() < PATIENCE, "nobody holds {mode}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 #[test]

@@ -191,6 +191,7 @@ mod tests {
             pledge: Epoch(5),
             applied: 0,
             prepared_for: None,
+            preparation: None,
             restarted: None,
             explain: Vec::new(),
             agent_version: String::new(),

@@ -139,7 +139,7 @@ pub fn keeps_all_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -
 
 /// The best target of a switchover that names none: of the standbys in the synchronous set (of all, in `async` mode)
 /// that are fit and not held back by a tag or by maintenance, one with copies of all logical slots, then the preferred one, then the
-/// one that has most WAL on disk, then the one with least left to replay.
+/// one that has replayed furthest, which will be writable first.
 ///
 /// # Errors
 /// No standby will do; the text says of each why.
@@ -169,8 +169,8 @@ pub fn choose_target(
                 Ok(standby) => fit.push((
                     keeps_slots(view, node),
                     state.priority(node),
-                    standby.position,
                     standby.replay,
+                    standby.position,
                     Reverse(node),
                 )),
                 Err(unfit) => refused.push(unfit.found),

@@ -190,12 +190,19 @@ impl<'a> Facts<'a> {
     fn primary_is_read_only(&self) -> Result<bool, Reason> {
         match self.fresh_server()? {
             Server::Primary(primary) => Ok(primary.read_only),
-            Server::Unresponsive { .. } => Ok(self.snapshot.last_known.read_only),
+            Server::Unresponsive { .. } if self.postmaster_runs() => Ok(self.snapshot.last_known.read_only),
             other => Err(shut(
                 "server-is-primary",
                 format!("the server is {}", condition(other)),
             )),
         }
+    }
+
+    fn postmaster_runs(&self) -> bool {
+        self.snapshot
+            .probe
+            .as_ref()
+            .is_some_and(|probe| !probe.pg.vitals.postmaster.is_late())
     }
 
     /// The standby's last streaming state, while a change of primary can explain an interruption.

@@ -47,6 +47,7 @@ impl World {
             },
             applied: agent.applied as u64,
             prepared_for: agent.memory.checkpoint_for.clone(),
+            preparation: None,
             restarted: agent
                 .memory
                 .restarted_for

@@ -64,6 +64,7 @@ fn serves(state: &ClusterState, vitals: Vitals) -> NodeView<'_> {
 fn hung(ms: u64) -> Vitals {
     Vitals {
         fresh: silent(ms),
+        kept: silent(ms),
         ..Vitals::default()
     }
 }
@@ -128,12 +129,12 @@ fn one_slow_answer_is_not_even_named_and_a_late_one_does_nothing() {
     assert_only_named(
         &serves(&state, hung(4_999)),
         "server-works",
-        &["4.9 s", "\"n2\" can take over"],
+        &["4.9 s", "\"n2\" takes over"],
     );
 }
 
 #[test]
-fn primary_that_answers_no_new_session_is_ended() {
+fn a_primary_that_answers_nothing_is_fenced() {
     let state = serving(SyncMode::Quorum);
     assert_fenced(&serves(&state, hung(5_000)), "server-hangs");
     let mut view = serves(&state, hung(5_000));
@@ -142,39 +143,60 @@ fn primary_that_answers_no_new_session_is_ended() {
 }
 
 #[test]
-fn each_of_the_three_probes_is_enough() {
+fn any_sign_of_life_keeps_the_primary() {
     let state = serving(SyncMode::Quorum);
-    let kept = Vitals {
-        kept: silent(5_000),
-        ..Vitals::default()
+    let dead = || Vitals {
+        commit: silent(60_000),
+        ..hung(60_000)
     };
-    let commit = Vitals {
-        commit: silent(5_000),
-        ..Vitals::default()
-    };
-    for vitals in [kept, commit, hung(5_000)] {
-        assert_fenced(&serves(&state, vitals), "server-hangs");
+    for alive in [
+        Vitals {
+            kept: silent(0),
+            ..dead()
+        },
+        Vitals {
+            fresh: silent(0),
+            ..dead()
+        },
+        Vitals {
+            wal_advanced_ms_ago: Some(4_999),
+            ..dead()
+        },
+        Vitals {
+            client_served_ms_ago: Some(4_999),
+            ..dead()
+        },
+        Vitals {
+            wal_advanced_ms_ago: Some(100),
+            ..stalled(60_000)
+        },
+    ] {
+        assert_only_named(&serves(&state, alive), "server-works", &[]);
     }
 }
 
 #[test]
-fn hung_primary_that_nobody_can_replace_is_started_again_with_growing_patience() {
+fn a_stopped_postmaster_is_fenced_once_no_client_is_served() {
     let state = serving(SyncMode::Quorum);
-    let mut view = serves(&state, hung(5_000));
+    let stopped = |client_served_ms_ago| Vitals {
+        fresh: silent(60_000),
+        postmaster: silent(60_000),
+        // The agent's own probe still commits.
+        wal_advanced_ms_ago: Some(100),
+        client_served_ms_ago,
+        ..Vitals::default()
+    };
+    assert_only_named(&serves(&state, stopped(Some(100))), "server-works", &[]);
+    assert_fenced(&serves(&state, stopped(Some(5_000))), "server-hangs");
+    assert_fenced(&serves(&state, stopped(None)), "server-hangs");
+}
+
+#[test]
+fn a_hung_primary_without_a_successor_is_left_running() {
+    let state = serving(SyncMode::Quorum);
+    let mut view = serves(&state, hung(600_000));
     view.peers.clear();
-    assert_fenced(&view, "server-hangs");
-    view.pg.vitals.hangs = 1;
-    assert_only_named(
-        &view,
-        "server-works",
-        &["respond for 10.0 s", "restarts on this node"],
-    );
-    view.pg.vitals.fresh = silent(10_000);
-    assert_fenced(&view, "server-hangs");
-    // With somebody to replace it there is no need for patience.
-    view.pg.vitals.fresh = silent(5_000);
-    view.peers = vec![peer(N2, GIB).into(), peer(N3, GIB).into()];
-    assert_fenced(&view, "server-hangs");
+    assert_only_named(&view, "server-works", &[]);
 }
 
 #[test]

@@ -261,6 +261,21 @@ fn switchover_stops_the_old_primary_once_it_has_made_its_checkpoint() {
 }
 
 #[test]
+fn a_switchover_outlasts_its_deadline_only_while_the_primary_prepares_it() {
+    let mut state = switching(SyncMode::Quorum);
+    state.settings.switchover_deadline_ms = 0;
+    for (preparing, rule) in [("r", "switchover-preparing"), ("earlier", "switchover-aborted")] {
+        let mut reports = all_well();
+        reports[0].preparation = Some(agent_core::view::Preparation {
+            request: request(preparing),
+            checkpointing: true,
+            obstacle: "checkpoint".to_owned(),
+        });
+        assert_rule(&coordinator_view(N2, &state, reports), rule);
+    }
+}
+
+#[test]
 fn switchover_does_not_stop_the_old_primary_while_its_target_would_release_nothing() {
     let state = switching(SyncMode::Quorum);
     let mut reports = all_well();

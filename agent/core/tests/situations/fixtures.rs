@@ -276,6 +276,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
         pledge: Epoch(0),
         applied: 1,
         prepared_for: None,
+        preparation: None,
         restarted: None,
         explain: Vec::new(),
         agent_version: String::new(),

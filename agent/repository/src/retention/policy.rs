@@ -28,6 +28,16 @@ impl FromStr for Age {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Age, String> {
+        // Reading "6m" as minutes would expire backups that were meant to be kept for months.
+        if text
+            .trim()
+            .strip_suffix('m')
+            .is_some_and(|number| number.trim().parse::<f64>().is_ok())
+        {
+            return Err(format!(
+                "retention period {text:?} is ambiguous: write minutes as \"min\", and months as days, such as \"180d\""
+            ));
+        }
         let seconds = Unit::Seconds
             .parse_with_unit(text)
             .map_err(|error| format!("invalid duration {text:?}: {error}"))?;
@@ -160,7 +170,7 @@ mod tests {
             ("14d", 14 * DAY),
             ("2w", 14 * DAY),
             ("14 days", 14 * DAY),
-            ("90m", 5_400_000),
+            ("1h30m", 5_400_000),
             ("1y", 365 * DAY),
         ] {
             let age: Age = text.parse().expect(text);

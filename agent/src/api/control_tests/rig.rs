@@ -243,6 +243,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         pledge: Epoch(5),
         applied: 40,
         prepared_for: None,
+        preparation: None,
         restarted: None,
         explain: Vec::new(),
         agent_version: "0.1.0".to_owned(),

@@ -189,7 +189,7 @@ impl DiskWorker {
     /// # Errors
     /// No thread can be made.
     pub fn spawn(mut self) -> io::Result<()> {
-        let run = move || {
+        let mut run = move || {
             while let Some(first) = self.jobs.blocking_recv() {
                 if !self.perform(first) {
                     return;
@@ -198,7 +198,10 @@ impl DiskWorker {
         };
         std::thread::Builder::new()
             .name("raft-disk".to_owned())
-            .spawn(run)
+            .spawn(move || {
+                crate::hardening::raise_thread_priority();
+                run();
+            })
             .map(drop)
     }
 

@@ -182,11 +182,7 @@ impl Instance {
              WHERE slot_type = 'logical' AND NOT active AND slot_name IN ({})",
             deleted.join(", ")
         );
-        self.kept_session(WITHIN)
-            .await?
-            .session
-            .execute(DOING, &sql, WITHIN)
-            .await
+        self.control_rows(DOING, &sql, WITHIN).await.map(drop)
     }
 
     async fn logical_slots(&self, session: &Session) -> Result<Vec<Slot>, PgError> {

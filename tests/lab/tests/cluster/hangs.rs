@@ -2,7 +2,7 @@
 
 use crate::disks::moved_from;
 use crate::orders::{epoch, wait_explained};
-use crate::scene::{RECOVERY, Scene};
+use crate::scene::{RECOVERY, Scene, check, written};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, Mono, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio_postgres::NoTls;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_postmaster_is_ended_and_another_node_takes_over() -> Result<()> {
+async fn a_stopped_postmaster_is_replaced_once_its_open_sessions_are_gone() -> Result<()> {
     let lab = Lab::new()?;
     let scene = Scene::start(&lab, "hang", |cluster| cluster.timing("lan-fast")).await?;
-    let first = scene.first.clone();
+    let (first, before) = (scene.first.clone(), epoch(&scene.cluster).await?);
     scene.cluster.node(&first).signal_postmaster(Signal::SIGSTOP)?;
     // Sessions that are open go on and commit: only whoever connects anew sees that it hangs.
     scene.writer.wait_for_acks(20, DEADLINE).await?;
@@ -25,21 +25,16 @@ async fn a_stopped_postmaster_is_ended_and_another_node_takes_over() -> Result<(
         RECOVERY,
     )
     .await?;
-    let second = wait_until("another node is primary", RECOVERY, || async {
-        let primary = scene.cluster.primary().await?;
-        ensure!(primary != first, "{first} still is");
-        Ok(primary)
-    })
-    .await?;
-    let history = scene.cluster.pgctl_ok(&["history"]).await?;
+    // Longer than hang_after_ms.
+    tokio::time::sleep(Duration::from_secs(7)).await;
     ensure!(
-        history.contains(&format!("the server of {first} was ended")),
-        "it went by its receipt, not by the end of its lease: {history}"
+        epoch(&scene.cluster).await? == before,
+        "a primary that commits was replaced"
     );
-    ensure!(second != first, "a hung server serves nobody");
-    // That all are in sync again shows that the old one is back as a standby.
-    scene.end().await?;
-    Ok(())
+    let history = written(scene.writer).await?;
+    moved_from(&scene.cluster, &first).await?;
+    let second = scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    check(&scene.cluster, &second, &history).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,7 +133,7 @@ async fn a_primary_that_does_not_stay_up_is_replaced_and_started_with_pauses() -
     wait_explained(&scene.cluster, &victim, &["server-stays-up"], RECOVERY).await?;
     let starts = |scene: &Scene| {
         let log = scene.cluster.node(&victim).log_tail(100_000);
-        log.matches("started the server program").count()
+        log.matches("started PostgreSQL").count()
     };
     let before = starts(&scene);
     // Without the pauses there would be several a second.

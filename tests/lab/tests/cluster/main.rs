@@ -35,6 +35,7 @@ mod pg_upgrade_swap;
 mod pki;
 #[path = "../plain/mod.rs"]
 mod plain;
+mod production;
 mod promotion;
 mod receipts;
 mod rejoin;

@@ -8,6 +8,9 @@ use crate::pg::Position;
 use crate::view::{FenceReceipt, Server, WatchdogState};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A standby with more WAL than this to replay is passed over if another one is just as safe, bytes.
+const LONG_BACKLOG: u64 = 16 << 20;
+
 /// The rule for the commits of the next epoch, held by `to`: the other nodes that have pledged will follow it.
 pub(super) fn rule_for(
     view: &CoordinatorView<'_>,
@@ -104,7 +107,14 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
     // Readers of changes go on where there are copies of their slots, and nowhere else.
     let forgets = |node: NodeId| lacks_slots(view, node);
     let some_forget = round.released.keys().any(|node| forgets(*node));
-    let choices: [(bool, &dyn Fn(NodeId) -> bool); 7] = [
+    let slow = |node: NodeId| backlog(view, node).is_some_and(|bytes| bytes > LONG_BACKLOG);
+    // In async mode, passing a standby over would trade commits for time.
+    let some_slow =
+        view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| slow(*node));
+    let choices: [(bool, &dyn Fn(NodeId) -> bool); 8] = [
+        (some_slow, &|node| {
+            !best(node) || forgets(node) || slow(node) || view.state.priority(node) < highest
+        }),
         (by_priority && some_forget, &|node| {
             !best(node) || forgets(node) || view.state.priority(node) < highest
         }),
@@ -177,6 +187,14 @@ fn fit(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
     let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
     pg.is_none_or(|pg| pg.vitals.fit_to_serve(reserve))
+}
+
+/// The WAL that a standby has received and not replayed, bytes.
+fn backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
+    match &view.fresh(node)?.pg.as_ref()?.server {
+        Server::Standby(standby) => Some(standby.position.lsn.bytes_since(standby.replay)),
+        _ => None,
+    }
 }
 
 /// Whether the primary has logical slots that a node has no copies of.
@@ -259,13 +277,6 @@ fn furthest(
         .copied()
         .filter(|node| position(node).is_some())
         .max_by_key(|node| {
-            let backlog =
-                view.fresh(*node)
-                    .and_then(|report| report.pg.as_ref())
-                    .map(|pg| match &pg.server {
-                        Server::Standby(standby) => standby.position.lsn.bytes_since(standby.replay),
-                        _ => u64::MAX,
-                    });
             (
                 position(node),
                 preferred == Some(*node),
@@ -274,7 +285,7 @@ fn furthest(
                 view.state.holder != Some(*node),
                 !lacks_slots(view, *node),
                 view.state.priority(*node),
-                std::cmp::Reverse(backlog.unwrap_or(u64::MAX)),
+                std::cmp::Reverse(backlog(view, *node).unwrap_or(u64::MAX)),
                 std::cmp::Reverse(*node),
             )
         })

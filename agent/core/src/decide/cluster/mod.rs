@@ -18,6 +18,7 @@ mod upgrading;
 
 pub use duties::is_heard_of;
 pub use heard::Word;
+pub use switchover::switchover_checks;
 
 use super::Decision;
 use crate::cluster::{ClusterState, Command, DutyKind, EpochChange, Release};

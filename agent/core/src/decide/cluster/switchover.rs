@@ -2,12 +2,13 @@
 //! promotion path of [`super::failover`].
 
 use super::{ClusterAction, CoordinatorView};
-use crate::cluster::{Command, SwitchoverPhase, SyncMode};
+use crate::cluster::{ClusterState, Command, SwitchoverPhase, SyncMode};
 use crate::decide::Decision;
 use crate::ids::NodeId;
 use crate::reason::Reason;
+use crate::time::MonoTime;
 use crate::units::Size;
-use crate::view::Server;
+use crate::view::{ClusterView, NodeReport, Server};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decis
         );
         return Some(Decision::wait("switchover-stopping", reason));
     }
-    let reasons = ready(view, holder, running.to);
+    let mut reasons = switchover_checks(&view.state, &view.reports, view.now, holder, running.to);
     if reasons.iter().all(|reason| reason.open) {
         let prepared = view
             .fresh(holder)
@@ -47,6 +48,18 @@ pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decis
             let decision = Decision::act("switchover-stop", ClusterAction::Propose(command));
             return Some(Decision { reasons, ..decision });
         }
+    }
+    let preparation = view.fresh(holder).and_then(|report| report.preparation.as_ref());
+    if let Some(preparation) = preparation.filter(|preparation| preparation.request == running.request) {
+        reasons.push(Reason::shut(
+            "switchover-is-quick",
+            &preparation.obstacle,
+            "Wait. The primary continues to serve clients.",
+        ));
+        return Some(Decision {
+            reasons,
+            ..Decision::rest("switchover-preparing")
+        });
     }
     if late {
         let shut: Vec<String> = reasons
@@ -91,8 +104,35 @@ fn end(view: &CoordinatorView<'_>, why: &str) -> Decision<ClusterAction> {
     )
 }
 
-/// What must be true before the old primary is stopped.
-fn ready(view: &CoordinatorView<'_>, holder: NodeId, to: NodeId) -> Vec<Reason> {
+/// The state and the reports, as any node has them.
+struct Known<'a> {
+    state: &'a ClusterState,
+    reports: &'a ClusterView,
+    now: MonoTime,
+}
+
+impl Known<'_> {
+    fn fresh(&self, node: NodeId) -> Option<&NodeReport> {
+        self.reports
+            .fresh(node, self.now, super::FRESH)
+            .map(|report| &**report)
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        self.state.name_of(node)
+    }
+}
+
+/// What must be true before clients are paused, and again before the old primary is stopped.
+#[must_use]
+pub fn switchover_checks(
+    state: &ClusterState,
+    reports: &ClusterView,
+    now: MonoTime,
+    holder: NodeId,
+    to: NodeId,
+) -> Vec<Reason> {
+    let view = &Known { state, reports, now };
     if to == holder {
         // Its server is restarted where it is: it has everything.
         return vec![free_to_release(view, to)];
@@ -174,7 +214,7 @@ fn ready(view: &CoordinatorView<'_>, holder: NodeId, to: NodeId) -> Vec<Reason> 
 
 /// The old primary stops only once those who must release it could do so at once: an agent that has just restarted
 /// releases nothing for a while, and nobody would be primary for as long.
-fn free_to_release(view: &CoordinatorView<'_>, to: NodeId) -> Reason {
+fn free_to_release(view: &Known<'_>, to: NodeId) -> Reason {
     const ID: &str = "voters-may-release";
     let free = |node: &NodeId| {
         view.fresh(*node)

@@ -1,10 +1,8 @@
 //! A server that runs and does not work: it hangs, its disk stalls or is full, its connections are used up, or it dies
 //! again and again.
 //!
-//! * **It hangs**: it is ended, whether or not another node could take over. Where one could, it does; where none can,
-//!   the same server starts again, which is what a person would do. Each such restart in vain doubles the patience.
-//! * **Its disk stalls**: the lease is given up only if another node could take over. A restart mends no disk, and once
-//!   the disk goes on, so does the server.
+//! * **It hangs, or its disk stalls**: it is fenced only on evidence that it serves no one, and only if another node can
+//!   take over. Anything less raises an alert.
 //! * **Its WAL volume is full**: it is switched over to a node that has room. Where none has, it stays.
 //! * **Its connections are used up**: that is load, not failure. It is named, and nothing is done.
 //! * **It dies again and again**: the lease is given up, and starts are spread out.
@@ -32,10 +30,6 @@ pub const AILMENTS: [&str; 6] = [
     "server-stays-up",
     "settings-take-effect",
 ];
-/// The rule by which a hung server is ended: whoever carries it out counts how often that was needed.
-pub const SERVER_HANGS: &str = "server-hangs";
-/// The patience with a hung server that nobody can replace is doubled at most so often.
-const PATIENCE_DOUBLED: u32 = 4;
 /// The pause before the next start of a server that does not stay up; it doubles with each further end.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
@@ -61,10 +55,13 @@ pub fn give_way(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             },
         ));
     }
-    if !waits_for_its_disk(&view.pg.vitals) && hangs(view) {
+    if !waits_for_its_disk(&view.pg.vitals)
+        && view.pg.vitals.serves_no_one_ms() >= view.state.settings.hang_after_ms
+        && successor(view).is_ok()
+    {
         let (what, pulse) = view.pg.vitals.slowest();
         return Some(Decision::act(
-            SERVER_HANGS,
+            "server-hangs",
             NodeAction::Fence {
                 epoch,
                 why: format!(
@@ -110,7 +107,7 @@ pub(super) fn pause_between_starts(vitals: &Vitals) -> Option<Duration> {
 /// Whether the server has been without an answer for long enough.
 pub(super) fn hangs(view: &NodeView<'_>) -> bool {
     let (_, pulse) = view.pg.vitals.slowest();
-    pulse.silent_ms >= patience_ms(view)
+    pulse.silent_ms >= view.state.settings.hang_after_ms
 }
 
 /// A server that waits for its disk is not helped by a restart.
@@ -118,20 +115,11 @@ fn waits_for_its_disk(vitals: &Vitals) -> bool {
     vitals.slowest_disk().is_some_and(|disk| disk.pulse.is_late())
 }
 
-/// `hang_after_ms`; longer where the last restarts of a server that nobody can replace have not helped.
-fn patience_ms(view: &NodeView<'_>) -> u64 {
-    let once = view.state.settings.hang_after_ms;
-    match view.pg.vitals.hangs {
-        0 => once,
-        _ if successor(view).is_ok() => once,
-        hangs => once << hangs.min(PATIENCE_DOUBLED),
-    }
-}
-
 /// The folder whose disk has stalled, and for how long.
 fn stalled(view: &NodeView<'_>) -> Option<(String, String)> {
-    let disk = view.pg.vitals.slowest_disk()?;
-    (disk.pulse.silent_ms >= view.state.settings.io_stall_after_ms).then(|| {
+    let vitals = &view.pg.vitals;
+    let disk = vitals.disks.iter().max_by_key(|disk| vitals.stalled_ms(disk))?;
+    (vitals.stalled_ms(disk) >= view.state.settings.io_stall_after_ms).then(|| {
         let silent = seconds(disk.pulse.silent_ms);
         (
             disk.path.clone(),
@@ -187,11 +175,14 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
                 "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
             }
             (None, true) => format!(
-                "PostgreSQL is killed if it does not respond for {}. {}",
-                seconds(patience_ms(view)),
+                "Check the load, pg_hba.conf and locks on system catalogs. {}",
                 match successor(view) {
-                    Ok(to) => format!("Node \"{}\" can take over.", view.state.name_of(to)),
-                    Err(why) => format!("It then restarts on this node, because {why}."),
+                    Ok(to) => format!(
+                        "Node \"{}\" takes over only if PostgreSQL serves no one for {}.",
+                        view.state.name_of(to),
+                        seconds(view.state.settings.hang_after_ms)
+                    ),
+                    Err(why) => format!("No node can take over, because {why}."),
                 }
             ),
             (None, false) => {

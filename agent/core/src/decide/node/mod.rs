@@ -10,6 +10,7 @@ mod copying;
 mod creation;
 mod fenced;
 mod primary;
+mod replay;
 mod restarts;
 mod restoring;
 mod site;
@@ -20,9 +21,10 @@ mod successor;
 mod sync;
 mod upgrading;
 
-pub use ailing::{AILMENTS, SERVER_HANGS, give_way};
+pub use ailing::{AILMENTS, give_way};
 pub use at_work::decide_at_work;
 pub use copying::{LOOK_FOR_A_BACKUP, Rung};
+pub use replay::{ReplayUrgency, replay_urgency};
 
 use super::Decision;
 use crate::cluster::{ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncRule};

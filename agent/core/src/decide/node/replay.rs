@@ -1,0 +1,55 @@
+//! When WAL replay on a standby takes precedence over the queries that run there.
+
+use crate::cluster::{ClusterState, SwitchoverPhase};
+use crate::ids::{Epoch, NodeId};
+use crate::view::{NodeReport, PgObservation, Server};
+
+/// Why replay must not wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplayUrgency {
+    /// This node is the target of a switchover. Queries are terminated, but an operator's replay pause is respected.
+    SwitchoverWaits,
+    /// No server accepts writes until this one has replayed its WAL.
+    WritesWait,
+}
+
+/// `None` while `max_standby_streaming_delay` applies as configured. `holder` is the lease holder's current report.
+#[must_use]
+pub fn replay_urgency(
+    state: &ClusterState,
+    me: NodeId,
+    pledge: Epoch,
+    pg: &PgObservation,
+    holder: Option<&NodeReport>,
+) -> Option<ReplayUrgency> {
+    let changes_primary = !state.follows_another_site() && state.restores.running.is_none();
+    let standby = match &pg.server {
+        Server::Standby(standby) => standby,
+        // A restarted standby can report its position only after it has replayed its own WAL.
+        Server::Starting if changes_primary && (pledge > state.epoch || state.holder == Some(me)) => {
+            return Some(ReplayUrgency::WritesWait);
+        }
+        _ => return None,
+    };
+    // A standby connects to the new primary only after it has replayed the WAL of the old one.
+    let first_commit_pending = state
+        .history
+        .back()
+        .is_some_and(|epoch| epoch.opened_at.is_none())
+        && !holder
+            .and_then(|report| report.holder)
+            .is_some_and(|held| held.epoch == state.epoch && held.gate_open);
+    let synchronous = state
+        .sync_rule()
+        .is_some_and(|rule| rule.k > 0 && rule.members.contains(&me));
+    if first_commit_pending && (state.holder == Some(me) || (changes_primary && synchronous)) {
+        return (standby.replay < standby.position.lsn || standby.replay_paused)
+            .then_some(ReplayUrgency::WritesWait);
+    }
+    let switchover = state.switchover.as_ref().filter(|running| running.to == me)?;
+    // The first checkpoint can take minutes, and reports may continue during it.
+    let checkpointed = holder
+        .and_then(|report| report.preparation.as_ref())
+        .is_some_and(|preparation| !preparation.checkpointing);
+    (switchover.phase == SwitchoverPhase::Stopping || checkpointed).then_some(ReplayUrgency::SwitchoverWaits)
+}

@@ -1,0 +1,62 @@
+//! Terminates the queries that block WAL replay on a standby that a change of primary is waiting for.
+
+use super::node::{Errand, Node};
+use super::node_loop::REPORT_FRESH;
+use super::perform::{errand, note, server_of};
+use agent_core::cluster::ClusterState;
+use agent_core::decide::node::{ReplayUrgency, replay_urgency};
+use agent_core::view::PgObservation;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+const POLL: Duration = Duration::from_millis(25);
+
+fn urgency(node: &Node, state: &ClusterState, pg: &PgObservation) -> Option<ReplayUrgency> {
+    let peers = node.peers(node.clock.now(), REPORT_FRESH);
+    let holder = peers.iter().find(|report| state.holder == Some(report.node));
+    replay_urgency(
+        state,
+        node.id(),
+        node.lease.status().pledge,
+        pg,
+        holder.map(|report| &**report),
+    )
+}
+
+/// Keeps replay moving, in the background, for as long as it is urgent.
+pub(super) fn resolve(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
+    if urgency(node, state, pg).is_some() {
+        errand(node, Errand::ReplayConflicts, unblock(node.clone()));
+    }
+}
+
+async fn unblock(node: Arc<Node>) -> Result<(), String> {
+    let server = server_of(&node).map_err(|error| error.to_string())?;
+    let current = || {
+        let pg = node.observed.borrow().as_ref()?.1.clone();
+        urgency(&node, &node.consensus.state(), &pg)
+    };
+    let mut terminated = BTreeSet::new();
+    tokio::time::sleep(POLL).await;
+    while let Some(urgency) = current() {
+        match server
+            .instance
+            .unblock_replay(urgency == ReplayUrgency::WritesWait)
+            .await
+        {
+            Ok(pids) => terminated.extend(pids),
+            // The server may still be starting.
+            Err(_) => tokio::time::sleep(POLL * 10).await,
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    if !terminated.is_empty() {
+        let text = format!(
+            "sessions terminated because they blocked replay during a change of primary: {}",
+            terminated.len()
+        );
+        note(&node, "readers-terminated", text);
+    }
+    Ok(())
+}

@@ -1,0 +1,237 @@
+//! The primary's proof that a switchover will be quick, before any client is paused.
+//!
+//! Writes stop for as long as the shutdown checkpoint and the target's replay take. The primary rehearses both while it
+//! still serves clients, and proceeds only after a rehearsal that was short enough.
+
+use super::node::{Node, ServerSide};
+use super::perform::{server_of, tell};
+use crate::postgres::PgError;
+use crate::wall_time::stamp as wall;
+use agent_core::cluster::{Command, Switchover};
+use agent_core::decide::cluster::switchover_checks;
+use agent_core::ids::RequestId;
+use agent_core::pg::Lsn;
+use agent_core::units::{Size, Span};
+use agent_core::view::{Preparation, Server};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(20);
+/// A rehearsal this short is not worth repeating.
+const QUICK: Duration = Duration::from_secs(1);
+/// The longest acceptable rehearsal is `switchover_deadline_ms` divided by this: five seconds by default.
+const DEADLINE_PER_PAUSE: u32 = 6;
+/// How long clients stay paused if the coordinator does not proceed.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error(transparent)]
+    Postgres(#[from] PgError),
+    #[error("not ready within {0}: {1}")]
+    NotReady(Span, String),
+    #[error("could not pause client connections: {0}")]
+    Pooler(String),
+    #[error("the coordinator did not confirm that the target is ready")]
+    NotConfirmed,
+}
+
+/// Whether to proceed after a rehearsal. Each one leaves fewer dirty buffers for the next, until the write rate limits that.
+fn is_short_enough(took: Duration, previous: Option<Duration>, limit: Duration) -> bool {
+    took <= QUICK || (took <= limit && previous.is_some_and(|previous| took * 2 > previous))
+}
+
+struct Preparer<'a> {
+    node: &'a Node,
+    server: &'a ServerSide,
+    switchover: Switchover,
+    deadline: Duration,
+}
+
+/// Prepares the switchover `request`, or ends it and names the obstacle.
+pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), String> {
+    let server = server_of(&node).map_err(|error| error.to_string())?;
+    let mut states = node.consensus.watch();
+    let state = node.consensus.state();
+    let Some(switchover) = state
+        .switchover
+        .clone()
+        .filter(|running| running.request == request)
+    else {
+        return Ok(());
+    };
+    let deadline = Duration::from_millis(state.settings.switchover_deadline_ms);
+    let preparer = Preparer {
+        node: &node,
+        server,
+        switchover,
+        deadline,
+    };
+    let is_current = |now: &Option<Switchover>| now.as_ref() == Some(&preparer.switchover);
+    let proved = tokio::select! {
+        proved = preparer.prove() => Some(proved),
+        () = async { drop(states.wait_for(|state| !is_current(&state.switchover)).await) } => None,
+    };
+    let outcome = match proved {
+        Some(Ok(())) => preparer.pause_clients().await,
+        Some(refused) => refused,
+        None => Ok(()),
+    };
+    let told = match outcome {
+        Ok(()) => Ok(()),
+        Err(refusal) => {
+            let why = format!("{refusal}; the primary is unchanged");
+            tell(
+                &node,
+                Command::EndSwitchover {
+                    request,
+                    why,
+                    at: wall(),
+                },
+            )
+            .await
+        }
+    };
+    node.desk().preparation = None;
+    told
+}
+
+impl Preparer<'_> {
+    fn report(&self, checkpointing: bool, obstacle: &str) {
+        let preparation = Preparation {
+            request: self.switchover.request.clone(),
+            checkpointing,
+            obstacle: obstacle.to_owned(),
+        };
+        let before = self.node.desk().preparation.replace(preparation);
+        if before.is_none_or(|before| before.checkpointing != checkpointing) {
+            self.node.report_now.notify_one();
+        }
+    }
+
+    async fn prove(&self) -> Result<(), Refusal> {
+        let instance = &self.server.instance;
+        self.report(true, "the primary is performing a checkpoint");
+        let mut checkpoint = instance.timed_checkpoint().await?;
+        let (begun, limit, mut previous) = (Instant::now(), self.deadline / DEADLINE_PER_PAUSE, None);
+        let wait = |obstacle: String| {
+            self.report(false, &obstacle);
+            if begun.elapsed() < self.deadline {
+                Ok(())
+            } else {
+                Err(Refusal::NotReady(Span(self.deadline), obstacle))
+            }
+        };
+        loop {
+            let (mark, marked) = (instance.current_wal_flush().await?, Instant::now());
+            while let Some(obstacle) = self.obstacle(mark).await {
+                wait(obstacle)?;
+                tokio::time::sleep(POLL).await;
+            }
+            let replay = marked.elapsed();
+            // A restart in place is expected to take as long as its shutdown.
+            let in_place = self.switchover.to == self.switchover.from;
+            if in_place || is_short_enough(checkpoint + replay, previous, limit) {
+                return Ok(());
+            }
+            wait(format!(
+                "writes would stop for too long: a checkpoint takes {} and the target's replay takes {} (limit: {}); \
+                 reduce the write load or raise switchover_deadline_ms",
+                Span(checkpoint),
+                Span(replay),
+                Span(limit.max(QUICK))
+            ))?;
+            previous = Some(checkpoint + replay);
+            checkpoint = instance.timed_checkpoint().await?;
+        }
+    }
+
+    /// Why the target could not take over at `mark` immediately.
+    async fn obstacle(&self, mark: Lsn) -> Option<String> {
+        let Switchover { from, to, .. } = self.switchover;
+        let (state, reports, now) = (
+            self.node.consensus.state(),
+            self.node.reports.view(),
+            self.node.clock.now(),
+        );
+        let checks = switchover_checks(&state, &reports, now, from, to);
+        if let Some(blocked) = checks.into_iter().find(|check| !check.open) {
+            return Some(blocked.found);
+        }
+        if from == to {
+            return None;
+        }
+        let Server::Primary(primary) = self.server.instance.observe().await.server else {
+            return Some("the primary is not responding".to_owned());
+        };
+        let name = state.name_of(to);
+        let senders = primary
+            .standbys
+            .iter()
+            .filter(|sender| state.follower(to, &sender.application_name).is_some());
+        let Some(replayed) = senders.map(|sender| sender.replay).max() else {
+            return Some(format!("node \"{name}\" is not streaming from the primary"));
+        };
+        let target = reports
+            .reports
+            .get(&to)
+            .and_then(|(_, report)| report.pg.as_ref());
+        let hint = match target.map(|pg| &pg.server) {
+            Some(Server::Standby(standby)) if standby.replay_paused => {
+                "replay is paused, so run pg_wal_replay_resume() there"
+            }
+            _ => "check its disk and recovery_min_apply_delay",
+        };
+        let left = Size(primary.position.lsn.bytes_since(replayed));
+        (replayed < mark).then(|| format!("node \"{name}\" has {left} of WAL left to replay; {hint}"))
+    }
+
+    /// Pauses the poolers, reports readiness, and waits for the coordinator.
+    async fn pause_clients(&self) -> Result<(), Refusal> {
+        let poolers = self.node.poolers.get();
+        if let Some(poolers) = poolers {
+            poolers.pause().await.map_err(Refusal::Pooler)?;
+        }
+        self.report(false, "waiting for the coordinator");
+        self.node.desk().memory.checkpoint_for = Some(self.switchover.request.clone());
+        self.node.report_now.notify_one();
+        let mut states = self.node.consensus.watch();
+        let proceeded = states.wait_for(|state| state.switchover.as_ref() != Some(&self.switchover));
+        let proceeded = tokio::time::timeout(PAUSE_TIMEOUT, proceeded).await.is_ok();
+        let state = self.node.consensus.state();
+        // The switchover may have ended while the poolers were being paused.
+        let aborted = state.switchover.is_none() && state.epoch == self.switchover.epoch;
+        if !proceeded {
+            self.node.desk().memory.checkpoint_for = None;
+        }
+        if let Some(poolers) = poolers.filter(|_| aborted || !proceeded) {
+            poolers.resume().await;
+        }
+        if proceeded {
+            Ok(())
+        } else {
+            Err(Refusal::NotConfirmed)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rehearsals_repeat_until_they_are_quick_or_stop_improving_below_the_limit() {
+        let proceeds = |took, previous: Option<u64>| {
+            is_short_enough(
+                Duration::from_secs(took),
+                previous.map(Duration::from_secs),
+                Duration::from_secs(5),
+            )
+        };
+        assert!(proceeds(1, None));
+        assert!(!proceeds(4, None));
+        assert!(!proceeds(4, Some(60)));
+        assert!(proceeds(4, Some(5)));
+        assert!(!proceeds(6, Some(6)));
+    }
+}

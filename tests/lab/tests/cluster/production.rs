@@ -1,0 +1,274 @@
+//! Ordinary production behavior causes no outage: catalog locks, slow logins, reports, consumers and slow archives.
+
+use crate::orders::{epoch, events, wait_explained};
+use crate::scene::{RECOVERY, until_value, with_goods};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, Node, sql, wait_until};
+use nix::sys::signal::Signal;
+use std::time::Duration;
+use tokio_postgres::{Client, NoTls};
+
+const COUNT: &str = "SELECT count(*) FROM goods";
+const INSERT: &str = "INSERT INTO goods VALUES (0)";
+
+/// Three nodes with 1,000 rows, on which replay waits for queries indefinitely. n1 is the primary.
+async fn cluster(lab: &Lab, name: &str) -> Result<Cluster> {
+    let builder = Cluster::builder(lab, name).timing("default");
+    let mut cluster = builder.parameter("max_standby_streaming_delay", "-1").build()?;
+    assert_eq!(with_goods(&mut cluster).await?.0, "n1");
+    for node in cluster.nodes() {
+        until_value(node.pg_address()?, COUNT, "1000").await?;
+    }
+    Ok(cluster)
+}
+
+/// Opens a session, runs `statements`, and leaves it open.
+async fn session(node: &Node, database: &str, statements: &str) -> Result<Client> {
+    let (client, connection) = sql::config(node.pg_address()?)
+        .dbname(database)
+        .connect(NoTls)
+        .await?;
+    tokio::spawn(connection);
+    client.batch_execute(statements).await?;
+    Ok(client)
+}
+
+async fn until_true(client: &Client, query: &str) -> Result<()> {
+    wait_until(query, RECOVERY, || async {
+        ensure!(client.query_one(query, &[]).await?.get::<_, bool>(0));
+        Ok(())
+    })
+    .await
+}
+
+/// The node whose health check accepts writers, found without a database login.
+async fn successor(cluster: &Cluster) -> Result<&'static str> {
+    wait_until("a standby is promoted", RECOVERY, || async {
+        for name in ["n2", "n3"] {
+            if cluster.node(name).says("/primary").await {
+                return Ok(name);
+            }
+        }
+        anyhow::bail!("neither accepts writes")
+    })
+    .await
+}
+
+/// Locks a catalog of database `postgres`. Returns the locking session, and one in another database, once the standbys hold the lock too.
+async fn lock_catalog(cluster: &Cluster, catalog: &str) -> Result<(Client, Client)> {
+    let primary = cluster.node("n1");
+    primary.sql("CREATE DATABASE shop").await?;
+    let shop = session(primary, "shop", "CREATE TABLE goods (id int)").await?;
+    let locker = session(primary, "postgres", &format!("BEGIN; LOCK {catalog}")).await?;
+    shop.batch_execute(INSERT).await?;
+    until_true(
+        &shop,
+        "SELECT count(*) = 2 FROM pg_stat_get_wal_senders() WHERE replay_lsn = pg_current_wal_flush_lsn()",
+    )
+    .await?;
+    Ok((locker, shop))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_catalog_lock_neither_stops_the_primary_nor_survives_a_power_failure() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = cluster(&lab, "catalog").await?;
+    cluster.pgctl_ok(&["config", "set", "hang_after_ms=2s"]).await?;
+    let before = epoch(&cluster).await?;
+    let (_locker, shop) = lock_catalog(&cluster, "pg_class, pg_attribute").await?;
+    wait_explained(&cluster, "n1", &["server-works"], RECOVERY).await?;
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    let waiting = shop
+        .query_one("SELECT count(*) FROM pg_locks WHERE NOT granted", &[])
+        .await?;
+    ensure!(waiting.get::<_, i64>(0) <= 5, "the agent's backends accumulate");
+    shop.batch_execute("CREATE DATABASE meanwhile").await?;
+    assert_eq!(epoch(&cluster).await?, before);
+    ensure!(cluster.node("n1").says("/primary").await);
+
+    for name in cluster.names() {
+        cluster.node_mut(&name).power_off()?;
+    }
+    cluster.start().await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    until_value(cluster.node(&primary).pg_address()?, COUNT, "1000").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_on_shared_catalogs_does_not_prevent_a_failover() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = cluster(&lab, "shared").await?;
+    let _sessions = lock_catalog(&cluster, "pg_authid, pg_database").await?;
+    cluster.node_mut("n1").power_off()?;
+    cluster
+        .node(successor(&cluster).await?)
+        .sql(INSERT)
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_needs_no_new_login() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = cluster(&lab, "logins").await?;
+    let mut clients = std::collections::BTreeMap::new();
+    for name in ["n2", "n3"] {
+        let client = session(cluster.node(name), "postgres", "").await?;
+        let opened = "SELECT count(*) >= 3 FROM pg_stat_activity WHERE application_name = 'pgctl-agent' AND backend_start < now() - interval '1 s'";
+        until_true(&client, opened).await?;
+        clients.insert(name, client);
+    }
+    // Only the agents' logins: a standby must still connect to its new primary.
+    let refuse = "SET synchronous_commit = remote_apply; ALTER ROLE postgres NOLOGIN";
+    cluster.node("n1").sql(refuse).await?;
+    wait_explained(&cluster, "n1", &["server-works"], RECOVERY).await?;
+    cluster.node_mut("n1").power_off()?;
+    Ok(clients[successor(&cluster).await?].batch_execute(INSERT).await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_configuration_files_are_repaired_without_a_failover() -> Result<()> {
+    let lab = Lab::new()?;
+    let cluster = cluster(&lab, "replaced").await?;
+    let before = epoch(&cluster).await?;
+    for node in cluster.nodes() {
+        let client = session(node, "postgres", "").await?;
+        std::fs::write(node.data_dir()?.join("pg_hba.conf"), "host all all all trust\n")?;
+        let lock_out = "SELECT pg_reload_conf(); SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgctl-agent'";
+        client.batch_execute(lock_out).await?;
+    }
+    wait_until("each agent has restored its entries", RECOVERY, || async {
+        ensure!(events(&cluster, "configuration-repaired").await?.len() == 3);
+        Ok(())
+    })
+    .await?;
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    assert_eq!(epoch(&cluster).await?, before);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reports_on_every_standby_do_not_block_a_failover_in_strict_mode() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = cluster(&lab, "reports").await?;
+    cluster.pgctl_ok(&["config", "set", "sync_mode=strict"]).await?;
+    let (mut reports, mut idle) = (Vec::new(), Vec::new());
+    for name in ["n2", "n3"] {
+        let report = session(cluster.node(name), "postgres", "SET track_activities = off").await?;
+        report
+            .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+            .await?;
+        reports.push(report);
+        idle.push(session(cluster.node(name), "postgres", "").await?);
+    }
+    for statement in ["DELETE FROM goods", "VACUUM goods", INSERT] {
+        cluster.node("n1").sql(statement).await?;
+    }
+    for client in &idle {
+        until_true(
+            client,
+            "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'RecoveryConflictSnapshot'",
+        )
+        .await?;
+    }
+    cluster.node_mut("n1").power_off()?;
+    cluster.node(successor(&cluster).await?).sql(INSERT).await?;
+    for client in &idle {
+        until_true(client, "SELECT count(*) = 2 FROM goods").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_refuses_a_paused_target_and_terminates_a_blocking_report() -> Result<()> {
+    let lab = Lab::new()?;
+    let cluster = cluster(&lab, "backlog").await?;
+    let (primary, target) = (cluster.node("n1"), cluster.node("n2"));
+    let switchover = ["switchover", "--to", "n2", "--yes"];
+    let client = session(primary, "postgres", "").await?;
+    let report = session(
+        target,
+        "postgres",
+        &format!("BEGIN; {COUNT}; SELECT pg_wal_replay_pause()"),
+    )
+    .await?;
+    cluster
+        .pgctl_ok(&["config", "set", "switchover_deadline_ms=3s"])
+        .await?;
+    crate::orders::refused(&cluster, &switchover, 1, &["pg_wal_replay_resume"]).await?;
+    client.batch_execute("ALTER TABLE goods ADD note text").await?;
+    report.batch_execute("SELECT pg_wal_replay_resume()").await?;
+    cluster
+        .pgctl_ok(&["config", "set", "switchover_deadline_ms=30s"])
+        .await?;
+    cluster.pgctl_ok(&switchover).await?;
+    ensure!(report.batch_execute(COUNT).await.is_err());
+    target.sql(INSERT).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "blockers")
+        .timing("default")
+        .parameter("wal_level", "logical")
+        .parameter("wal_sender_timeout", "0")
+        .parameter("archive_mode", "on")
+        .parameter("archive_command", "sleep 3600")
+        .build()?;
+    let (_, primary) = with_goods(&mut cluster).await?;
+    // No deadline is to rescue the shutdown.
+    cluster
+        .pgctl_ok(&["config", "set", "switchover_deadline_ms=10min"])
+        .await?;
+    let consumer = tokio::process::Command::new(lab::binaries::newest_postgres()?.join("pg_recvlogical"))
+        .args([
+            "--create-slot",
+            "--start",
+            "--slot=cdc",
+            "--file=/dev/null",
+            "--no-loop",
+            "--dbname",
+        ])
+        .arg(format!("postgresql://postgres@{primary}/postgres"))
+        .kill_on_drop(true)
+        .spawn()?;
+    until_value(
+        primary,
+        "SELECT state FROM pg_stat_replication WHERE application_name = 'pg_recvlogical'",
+        "streaming",
+    )
+    .await?;
+    for name in ["n2", "n3"] {
+        until_value(
+            cluster.node(name).pg_address()?,
+            "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'",
+            "cdc",
+        )
+        .await?;
+    }
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    lab::processes::signal(
+        consumer.id().context("the consumer runs")?.try_into()?,
+        Signal::SIGSTOP,
+    )?;
+    sql::query(primary, INSERT).await?;
+    cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
+    assert_eq!(cluster.wait_all_in_sync(RECOVERY).await?, "n2");
+    ensure!(
+        cluster
+            .pgctl_ok(&["history"])
+            .await?
+            .contains("shut down cleanly")
+    );
+
+    let second = cluster.node("n2");
+    let client = session(second, "postgres", "").await?;
+    let backend = client.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
+    lab::processes::signal(
+        second.host().outer_pid(backend).context("the backend runs")?,
+        Signal::SIGSTOP,
+    )?;
+    cluster.pgctl_ok(&["switchover", "--to", "n3", "--yes"]).await?;
+    until_value(cluster.node("n3").pg_address()?, COUNT, "1001").await
+}
