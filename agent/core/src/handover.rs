@@ -4,6 +4,7 @@
 //! connection. A server that answers without revealing its role counts as a possible primary.
 
 use crate::pg::{Position, SystemId};
+use crate::view::Server;
 use serde::{Deserialize, Serialize};
 
 /// The result of probing one server of the other site.
@@ -51,6 +52,8 @@ pub enum Obstacle {
         theirs: Position,
         ours: Position,
     },
+    #[error("node \"{0}\" may have WAL that the other nodes lack, but its server does not respond")]
+    UnknownPosition(String),
     #[error("no server of the other site is reachable and has a copy of this database cluster")]
     NoSuccessor,
     #[error("the other site has received WAL up to {theirs}, but this cluster wrote up to {ours}")]
@@ -61,6 +64,16 @@ pub enum Obstacle {
 #[must_use]
 pub fn is_behind(position: Position, other: Position) -> bool {
     position < other && position.lsn != other.lsn
+}
+
+/// Whether a node has WAL whose end it cannot report. It may be the only node that received the last commits.
+#[must_use]
+pub fn has_unknown_wal(server: &Server) -> bool {
+    match server {
+        Server::Down | Server::Starting | Server::Unresponsive { .. } | Server::Unusable { .. } => true,
+        // A copy or a rewind replaces the node's WAL.
+        Server::NoData | Server::Busy { .. } | Server::Standby(_) | Server::Primary(_) => false,
+    }
 }
 
 /// Checks that a standby cluster whose best node is at `ours` may be promoted. An unreachable site is no obstacle:

@@ -107,7 +107,20 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         let server = format!("node \"{}\"", state.name_of(node));
         verdict = verdict.and(Err(Obstacle::MissingWal { server, theirs, ours }));
     }
+    for (node, _) in state.data_members() {
+        let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
+        let unknown = pg.is_none_or(|pg| pg.strayed.is_none() && handover::has_unknown_wal(&pg.server));
+        if unknown && is_running(node) {
+            verdict = verdict.and(Err(Obstacle::UnknownPosition(state.name_of(node))));
+        }
+    }
     verdict.map_err(|obstacle| match obstacle {
+        Obstacle::UnknownPosition(_) => conflict(
+            "site-not-ready",
+            obstacle.to_string(),
+            "Check the node with \"pgctl explain\", and retry when its server is running. \
+             To discard any transactions that only this node has, use --force.",
+        ),
         Obstacle::MissingWal { .. } => conflict(
             "site-lacks-wal",
             obstacle.to_string(),

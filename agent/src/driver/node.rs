@@ -12,7 +12,7 @@ use crate::lease::Lease;
 use crate::links::Connector;
 use crate::neighbours::{Hooks, Moment, Poolers};
 use crate::ports::{Consensus, Restores};
-use crate::postgres::{Instance, Recovery, ServerConf};
+use crate::postgres::{Credentials, Instance, Recovery, ServerConf};
 use agent_core::cluster::SyncRule;
 use agent_core::decide::node::{BackupSight, Conf, NodeMemory, Rung};
 use agent_core::ids::{Epoch, NodeId};
@@ -165,6 +165,8 @@ pub(super) struct Desk {
     pub history_archived: Option<Epoch>,
     /// How much of the Raft log has taken effect on the server.
     pub progress: Progress,
+    /// The passwords that were last applied to the server.
+    pub credentials: Option<Credentials>,
     /// How far this primary has prepared a switchover.
     pub preparation: Option<Preparation>,
     /// The postmaster that this agent has started last.
@@ -261,6 +263,7 @@ impl Node {
                 promoted: None,
                 history_archived: None,
                 progress: Progress::default(),
+                credentials: None,
                 preparation: None,
                 started: None,
                 restarting: false,

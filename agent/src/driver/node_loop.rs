@@ -270,7 +270,7 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
             NodeAction::Configure { .. } | NodeAction::Stop | NodeAction::Fence { .. }
         )
     };
-    if actions.iter().any(pending) {
+    if actions.iter().any(pending) || super::passwords::are_pending(node, view) {
         return;
     }
     let settings = &view.state.settings;

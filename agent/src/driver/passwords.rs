@@ -4,6 +4,8 @@
 use super::node::Node;
 use crate::postgres::Credentials;
 use crate::server_config::credentials;
+use agent_core::decide::node::NodeView;
+use agent_core::view::Server;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -11,11 +13,19 @@ use tokio::sync::watch;
 /// How long a server that could not take them is left alone.
 const AGAIN: Duration = Duration::from_secs(1);
 
+/// Whether a running server still lacks the passwords of the cluster state in `view`.
+pub(super) fn are_pending(node: &Node, view: &NodeView<'_>) -> bool {
+    let wanted = credentials(&view.state);
+    matches!(view.pg.server, Server::Primary(_) | Server::Standby(_))
+        && node.desk().credentials.as_ref().is_some_and(|it| *it != wanted)
+}
+
 /// Runs until `stop` says so. `known`: what this node's server was given before. The state may be newer by now.
 pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: watch::Receiver<bool>) {
     let Some(server) = &node.server else { return };
     let mut states = node.consensus.watch();
     let mut pending = false;
+    node.desk().credentials = Some(known.clone());
     loop {
         let wanted = credentials(&states.borrow_and_update());
         if wanted != known {
@@ -29,6 +39,8 @@ pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: wat
             match server.instance.take_up_credentials().await {
                 Ok(()) => {
                     pending = false;
+                    node.desk().credentials = Some(known.clone());
+                    node.look_now.notify_one();
                     tracing::info!("applied new passwords for connections between the cluster's servers");
                 }
                 Err(error) => tracing::debug!(%error, "could not apply the new passwords; retrying"),

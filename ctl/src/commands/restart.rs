@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(500);
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The age of a report excludes its time in transit, so the report can be this much older.
+const REPORT_TRANSIT: Duration = Duration::from_millis(500);
 /// After so long without news somebody may want to know why.
 const QUIET: Duration = Duration::from_secs(15);
 
@@ -68,7 +70,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     Err(Failure::Refused {
         id: "settings-not-applied".to_owned(),
         message: format!(
-            "could not determine whether a restart is pending on {}: the current settings are not applied there yet",
+            "could not determine whether a restart is pending on {}: no report confirms the current settings",
             unknown.join(", ")
         ),
         next: "Check these nodes with \"pgctl explain\", then repeat the command.".to_owned(),
@@ -100,20 +102,44 @@ fn reject_overridden_settings(cluster: &Cluster) -> Result<(), Failure> {
 /// Reads the cluster's status. For `--pending`, waits for the selected nodes to apply the current settings, and also
 /// returns the names of those that did not.
 async fn with_current_settings(frame: &Frame, args: &Args) -> Result<(Cluster, Vec<String>), Failure> {
-    let deadline = Instant::now() + SETTINGS_TIMEOUT;
+    let begun = Instant::now();
     loop {
-        let cluster = frame.session.cluster().await?;
+        let waited = begun.elapsed();
+        let cluster = match loaded_cluster(&frame.session).await {
+            Err(Failure::Refused { id, .. }) if id == "unavailable" && waited < SETTINGS_TIMEOUT => {
+                tokio::time::sleep(LOOK).await;
+                continue;
+            }
+            answer => answer?,
+        };
         let unknown: Vec<String> = with_servers(&cluster, &args.nodes)?
             .into_iter()
-            .filter(|member| args.pending && member.settings_applied == Some(false))
+            .filter(|member| args.pending && !has_current_report(member, waited))
             .filter(|member| !member.maintenance && member.fenced.is_none())
             .map(|member| member.name.clone())
             .collect();
-        if unknown.is_empty() || Instant::now() >= deadline {
+        if unknown.is_empty() || waited >= SETTINGS_TIMEOUT {
             return Ok((cluster, unknown));
         }
         tokio::time::sleep(LOOK).await;
     }
+}
+
+/// An agent that has just started lists no members until it has applied its Raft log.
+async fn loaded_cluster(session: &Session) -> Result<Cluster, Failure> {
+    let cluster = session.cluster().await?;
+    if cluster.members.is_empty() {
+        return Err(Failure::refused("unavailable", "this agent is starting up"));
+    }
+    Ok(cluster)
+}
+
+/// Whether `pending_restart` is reliable for a command that started `waited` ago. An earlier report may come from an
+/// agent that has since restarted with another `node.toml`.
+fn has_current_report(member: &Member, waited: Duration) -> bool {
+    let age = member.report_age_ms.map(Duration::from_millis);
+    let recent = age.is_some_and(|age| age + REPORT_TRANSIT < waited);
+    member.settings_applied.is_none_or(|applied| applied && recent)
 }
 
 async fn restart(frame: &Frame, args: &Args, plan: Plan, due: Option<i64>) -> Result<(), Failure> {
@@ -300,6 +326,22 @@ mod tests {
         };
         let plan = Plan::of(&cluster, &args()).expect("a plan");
         (plan.names.join(" "), plan.in_place)
+    }
+
+    #[test]
+    fn a_report_from_before_the_command_does_not_count() {
+        let current = |applied, report_age_ms| {
+            let member = Member {
+                settings_applied: Some(applied),
+                report_age_ms,
+                ..Member::default()
+            };
+            has_current_report(&member, Duration::from_secs(1))
+        };
+        assert!(current(true, Some(100)));
+        assert!(!current(true, Some(1_100)));
+        assert!(!current(true, None));
+        assert!(!current(false, Some(100)));
     }
 
     #[test]

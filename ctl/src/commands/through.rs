@@ -79,11 +79,36 @@ fn best(cluster: &Cluster) -> Result<&Member, Failure> {
         .iter()
         .filter(|member| member.role == "standby" && member.state == "streaming" && !member.maintenance);
     let standby = standbys.min_by_key(|member| (member.replay_lag_bytes.unwrap_or(u64::MAX), member.id));
-    let primary = cluster.members.iter().find(|member| member.role == "primary");
+    let primary = cluster
+        .members
+        .iter()
+        .find(|member| member.holder && member.role == "primary");
     standby.or(primary).ok_or_else(|| {
         Failure::refused(
             "no-server",
             "no streaming standby or primary is available; see \"pgctl list\"",
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_former_primary_is_not_chosen() {
+        let primary = |id, holder| Member {
+            id,
+            holder,
+            role: "primary".to_owned(),
+            ..Member::default()
+        };
+        let mut cluster = Cluster {
+            members: vec![primary(1, false), primary(2, true)],
+            ..Cluster::default()
+        };
+        assert_eq!(best(&cluster).map(|member| member.id), Ok(2));
+        cluster.members.pop();
+        assert!(best(&cluster).is_err());
+    }
 }

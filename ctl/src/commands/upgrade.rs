@@ -23,6 +23,8 @@ const LOOKS: u32 = 25;
 const IN_PLACE_LOOKS: u32 = 600;
 /// How often it is asked again for the reason why an order came to nothing.
 const REASON_LOOKS: u32 = 15;
+/// How long the agents may be unavailable after they have accepted a request.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the comparison of one table may take.
 const COMPARED: Duration = Duration::from_secs(6 * 3_600);
 /// For what makes an agent look into every database.
@@ -172,7 +174,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             output::warn_unlogged("the rollback");
             // What is refused without the flag need not be asked first.
             confirm(question, args.answer.yes || !args.accept_data_loss)?;
-            order(&session, "rollback", args.accept_data_loss, &[], &["switched"]).await?;
+            // This rollback is never undone. An agent that still shows "switched" is only lagging.
+            order(&session, "rollback", args.accept_data_loss, &[], &[]).await?;
             output::line("the old version is serving clients again, and the new cluster is removed")
         }
         Command::Rollback(args) => {
@@ -219,6 +222,24 @@ async fn ask<T>(
 async fn status(session: &Session) -> Result<Status, Failure> {
     let asked = async |mut client: Client| client.get_status(StatusRequest {}).await;
     ask(session, Intent::Read, asked).await
+}
+
+/// The status after a request was accepted. A failure to read it does not mean that the request failed.
+async fn progress(session: &Session) -> Result<Status, Failure> {
+    let begun = Instant::now();
+    loop {
+        match status(session).await {
+            Err(_) if begun.elapsed() < RECONNECT_TIMEOUT => tokio::time::sleep(LOOK).await,
+            answer => return answer.map_err(|failure| unconfirmed(&failure.message())),
+        }
+    }
+}
+
+fn unconfirmed(cause: &str) -> Failure {
+    Failure::Unknown {
+        message: format!("could not confirm the result of the accepted request: {cause}"),
+        next: "Check \"pgctl upgrade status\" and \"pgctl events\".".to_owned(),
+    }
 }
 
 /// Whether `pg_upgrade` makes the new data.
@@ -368,12 +389,22 @@ async fn order(
         accept_data_loss,
     };
     let asked = async |mut client: Client| client.direct(request.clone()).await;
-    let mut last = ask(session, Intent::Write, asked).await?;
+    let mut last = match ask(session, Intent::Write, asked).await {
+        // The request ID makes a second attempt safe.
+        Err(unknown @ Failure::Unknown { .. }) => {
+            ask(session, Intent::Write, asked).await.or(Err(unknown))?
+        }
+        answer => answer?,
+    };
     let mut told = String::new();
     let mut reason_awaited = REASON_LOOKS;
     let mut news = (String::new(), Instant::now());
     loop {
         let Some(upgrade) = last.upgrade else {
+            if !done.is_empty() {
+                return Err(unconfirmed("the agent reports no upgrade in progress"));
+            }
+            session.wait_until_visible().await;
             return Ok(UpgradeState::default());
         };
         if news.0 != upgrade.phase {
@@ -402,7 +433,7 @@ async fn order(
             if upgrade.note.is_empty() && reason_awaited > 0 {
                 reason_awaited -= 1;
                 tokio::time::sleep(LOOK).await;
-                last = status(session).await?;
+                last = progress(session).await?;
                 continue;
             }
             let message = match upgrade.note.as_str() {
@@ -416,7 +447,7 @@ async fn order(
             });
         }
         tokio::time::sleep(LOOK).await;
-        last = status(session).await?;
+        last = progress(session).await?;
     }
 }
 

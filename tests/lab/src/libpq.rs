@@ -202,6 +202,11 @@ impl Handle {
                 if result.is_null() {
                     return error.map_or(Ok(rows), Err);
                 }
+                // libpq would return this result forever.
+                assert!(
+                    !COPYING.contains(&(api.PQresultStatus)(result)),
+                    "COPY through the client is not supported"
+                );
                 if !matches!((api.PQresultStatus)(result), COMMAND_OK | TUPLES_OK) && error.is_none() {
                     error = Some(Error {
                         code: text((api.PQresultErrorField)(result, SQLSTATE)),
@@ -259,6 +264,8 @@ type NoticeReceiver = unsafe extern "C" fn(Pointer, Pointer);
 const CONNECTION_OK: c_int = 0;
 const COMMAND_OK: c_int = 1;
 const TUPLES_OK: c_int = 2;
+/// `PGRES_COPY_OUT`, `PGRES_COPY_IN` and `PGRES_COPY_BOTH`.
+const COPYING: [c_int; 3] = [3, 4, 8];
 const SQLSTATE: c_int = b'C' as c_int;
 const MESSAGE: c_int = b'M' as c_int;
 const SEVERITY: c_int = b'V' as c_int;

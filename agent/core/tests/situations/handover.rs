@@ -1,8 +1,9 @@
 //! Writes move between sites only on evidence from the other site's servers.
 
 use crate::fixtures::{SYSTEM, at};
-use agent_core::handover::{Obstacle, RemoteServer, RemoteState, has_received, may_promote};
+use agent_core::handover::{Obstacle, RemoteServer, RemoteState, has_received, has_unknown_wal, may_promote};
 use agent_core::pg::SystemId;
+use agent_core::view::Server;
 
 fn server(address: &str, state: RemoteState) -> RemoteServer {
     RemoteServer {
@@ -75,4 +76,11 @@ fn a_handover_needs_a_standby_with_all_wal() {
     for behind in [standby(5, 299, false), standby(1, 400, false)] {
         assert!(matches!(check(behind), Err(Obstacle::SuccessorBehind { .. })));
     }
+}
+
+#[test]
+fn a_stopped_server_may_have_wal_unless_it_has_no_data() {
+    assert!(has_unknown_wal(&Server::Down));
+    assert!(has_unknown_wal(&Server::Starting));
+    assert!(!has_unknown_wal(&Server::NoData));
 }

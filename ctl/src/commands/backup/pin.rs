@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::repositories::{Which, refused};
 use crate::wall_time::{now_ms, to_come, utc};
-use repository::{Pin, pin as set, unpin as take};
+use repository::{Error, Pin, pin as set, unpin as take};
 use serde::Serialize;
 
 #[derive(Debug, clap::Args)]
@@ -62,7 +62,7 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
         at_ms: now_ms(),
     };
     let mut pinned = Vec::new();
-    let mut last_error = None;
+    let mut errors = Vec::new();
     for opened in args.which.open_each().await? {
         match set(&opened.repository, &opened.line, &mine).await {
             Ok(()) => pinned.push(Pinned {
@@ -74,13 +74,16 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
                     "could not pin the backup in repository \"{}\": {error}",
                     opened.config.name
                 );
-                last_error = Some(error);
+                errors.push(error);
             }
         }
     }
-    if let (true, Some(error)) = (pinned.is_empty(), last_error) {
+    if pinned.is_empty()
+        && let Some(error) = errors.pop()
+    {
         return Err(refused(error));
     }
+    check_complete(&errors)?;
     if format == Format::Json {
         return output::json(&pinned);
     }
@@ -93,6 +96,21 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
         output::line(format!("{} in {}: {how}", args.id, one.repository))?;
     }
     Ok(())
+}
+
+/// A repository refuses the pin if it does not have the backup. After any other error, its copy may be unprotected.
+fn check_complete(errors: &[Error]) -> Result<(), Failure> {
+    match errors
+        .iter()
+        .find(|error| !matches!(error, Error::Refused { .. }))
+    {
+        None => Ok(()),
+        Some(error) => Err(Failure::Refused {
+            id: "repository".to_owned(),
+            message: format!("could not pin the backup in every repository: {error}"),
+            next: "The other pins remain. Fix the cause, then repeat the command.".to_owned(),
+        }),
+    }
 }
 
 pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
@@ -122,5 +140,25 @@ pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
                 args.id, one.repository, one.taken_off
             ))
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_repository_without_the_backup_may_stay_unpinned() {
+        let absent = || Error::Refused {
+            name: String::new(),
+            why: String::new(),
+        };
+        let failed = Error::File {
+            action: "write",
+            path: String::new(),
+            source: std::io::ErrorKind::StorageFull.into(),
+        };
+        assert!(check_complete(&[absent()]).is_ok());
+        assert!(check_complete(&[failed, absent()]).is_err());
     }
 }

@@ -211,11 +211,7 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
     let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'pgctl_replication'";
     let before = sql::value(primary, verifier).await?;
     cluster.pgctl_ok(&["access", "passwords"]).await?;
-    wait_until("the role has another password", RECOVERY, || async {
-        ensure!(sql::value(primary, verifier).await? != before, "it has the same");
-        Ok(())
-    })
-    .await?;
+    ensure!(sql::value(primary, verifier).await? != before);
 
     // The agents reach each other in every way that a failover and a rejoin need.
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;

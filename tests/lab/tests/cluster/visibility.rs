@@ -1,7 +1,7 @@
 //! A command returns only when the next command sees its effect, at any agent. These tests must not wait or retry.
 
 use crate::scene::{in_sync, refused};
-use anyhow::Result;
+use anyhow::{Context, Result};
 use lab::{Cluster, Lab, sql};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -74,6 +74,16 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
         json!(["max_files_per_process"]),
     )
     .await?;
+
+    // The previous agent's last report shows no pending restart.
+    let node = cluster.node_mut("n3");
+    let parameters = &mut node.config.postgres.as_mut().context("a data node")?.parameters;
+    parameters.insert("max_files_per_process".to_owned(), "800".to_owned());
+    node.signal_agent(Signal::SIGKILL)?;
+    node.start().await?;
+    let server = node.pg_address()?;
+    cluster.pgctl_ok(&[&RESTART[..], &["n3"]].concat()).await?;
+    assert_eq!(sql::value(server, "SHOW max_files_per_process").await?, "800");
 
     // A server whose agent is down keeps running with the old value.
     cluster.node("n3").signal_agent(Signal::SIGKILL)?;
