@@ -73,7 +73,10 @@ fn main() -> ExitCode {
         && let Err(error) = agent::postgres::reject_empty_mount_point(&postgres.data_dir)
     {
         telemetry::complain(format!("pgctl-agent: {error}"));
-        return ExitCode::from(ConfigError::EXIT_CODE);
+        // A member whose disk was replaced must still vote.
+        if arguments.check_config {
+            return ExitCode::from(ConfigError::EXIT_CODE);
+        }
     }
     if arguments.check_config {
         return check(&loaded);

@@ -1,7 +1,8 @@
 //! What is being done to the server, beside the loop: the actions of one decision, in their order.
 
 use super::node::{Errand, Node};
-use super::perform::{errand, perform, server_of};
+use super::perform::{PerformError, errand, perform, server_of};
+use super::reinit::ReinitError;
 use agent_core::decide::node::NodeAction;
 use agent_core::time::MonoTime;
 use agent_core::units::Span;
@@ -84,7 +85,9 @@ async fn carry_out(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) -> D
     };
     for action in actions {
         if let Err(error) = perform(&node, server, action).await {
-            tracing::error!(rule, %error, "could not perform an action on the server");
+            if !matches!(error, PerformError::Reinit(ReinitError::StillBlocked(_))) {
+                tracing::error!(rule, %error, "could not perform an action on the server");
+            }
             node.desk().trouble = Some(error.to_string());
             return FAILED;
         }

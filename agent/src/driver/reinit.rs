@@ -11,14 +11,14 @@ use agent_core::view::Upstream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a failed space check is reused by automatic retries, because the check measures every file.
+/// How long a failed volume check is reused by automatic retries, because the check measures every file.
 const RECHECK: Duration = Duration::from_secs(10);
 
 /// Reinitialization state. An agent restart discards it.
 #[derive(Debug, Default)]
 pub(super) struct Reinit {
     pub request: Option<Request>,
-    no_space: Option<(MonoTime, String)>,
+    blocked: Option<(MonoTime, String)>,
 }
 
 /// An operator's request.
@@ -31,8 +31,9 @@ pub(super) struct Request {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReinitError {
+    /// Repeats a recent failure, which is already in the log.
     #[error("{0}")]
-    NoSpace(String),
+    StillBlocked(String),
     #[error("cannot reinitialize the node while the primary is changing")]
     PrimaryChanging,
     #[error(
@@ -72,24 +73,27 @@ pub(super) async fn set_data_aside(
     source: &Upstream,
 ) -> Result<(), PerformError> {
     let epoch = node.consensus.state().epoch;
+    {
+        let desk = node.desk();
+        if let (None, Some((at, message))) = (desk.reinit.request, &desk.reinit.blocked)
+            && node.clock.now().since(*at) < RECHECK
+        {
+            return Err(ReinitError::StillBlocked(message.clone()).into());
+        }
+    }
     server.instance.check_source(source).await?;
-    let (request, no_space) = {
+    let request = {
         let mut desk = node.desk();
         let request = desk.reinit.request.take();
-        (
-            request.filter(|_| desk.memory.copy_ordered),
-            desk.reinit.no_space.clone(),
-        )
+        request.filter(|_| desk.memory.copy_ordered)
     };
-    if let (None, Some((at, message))) = (request, no_space)
-        && node.clock.now().since(at) < RECHECK
-    {
-        return Err(ReinitError::NoSpace(message).into());
-    }
     let result = replace(node, server, why, source, epoch, request).await;
     if let Err(error) = &result {
-        if matches!(error, PerformError::Postgres(PgError::NoSpaceForCopy { .. })) {
-            node.desk().reinit.no_space = Some((node.clock.now(), error.to_string()));
+        if matches!(
+            error,
+            PerformError::Postgres(PgError::NoSpaceForCopy { .. } | PgError::Unusable { .. })
+        ) {
+            node.desk().reinit.blocked = Some((node.clock.now(), error.to_string()));
         }
         if request.is_some() {
             // A pending request would keep the standby from starting and from following a new primary.
@@ -161,7 +165,7 @@ fn check_epoch(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
     Ok(())
 }
 
-/// Checks that the primary and another standby both have every commit of this node.
+/// Checks that the primary has every commit of this node, and that another standby has them too if there is one.
 async fn check_redundant(node: &Node, server: &ServerSide, source: &Upstream) -> Result<(), PerformError> {
     let state = node.consensus.state();
     let never_promoted = node
@@ -180,13 +184,14 @@ async fn check_redundant(node: &Node, server: &ServerSide, source: &Upstream) ->
     }
     let slots: Vec<String> = state
         .data_members()
-        .filter(|(id, _)| *id != node.id())
+        .filter(|(id, _)| *id != node.id() && Some(*id) != state.holder)
         .map(|(id, _)| state.slot_name(id))
         .collect();
-    if !server
-        .instance
-        .source_is_replicated(source, state.timeline, &slots)
-        .await?
+    if source.outside
+        || !server
+            .instance
+            .source_is_replicated(source, state.timeline, &slots)
+            .await?
     {
         return Err(ReinitError::NotReplicated.into());
     }

@@ -235,6 +235,9 @@ impl Instance {
             let setting = std::iter::once(("restore_command", &command));
             section(&mut text, "timeline history comes from the upstream", setting);
         }
+        if conf.upstream.is_some() && super::wal_backlog::has_unprotected_backlog(self.data_dir()) {
+            text.push_str("\n# the agent archives this former primary's WAL\nwal_recycle = off\n");
+        }
         let ours = self.owned_settings(conf);
         section(
             &mut text,

@@ -60,9 +60,12 @@ pub(super) fn remove_trailing_placeholders(data_dir: &Path) -> Result<(), PgErro
 impl Instance {
     /// The operator's `restore_command`, restricted to WAL segments. Any promoted copy of the cluster can add a timeline
     /// to a shared archive, and a standby would follow it. The WAL receiver fetches the upstream's history files instead.
+    ///
+    /// A standby cluster is exempt: while its source is unreachable, only the archive has the source's new timelines.
     pub(super) fn standby_restore_command(&self, conf: &ServerConf) -> Option<String> {
         let command = self.said(conf).remove("restore_command")?;
-        (conf.recovery.is_none() && !command.trim().is_empty())
+        let outside = conf.upstream.as_ref().is_some_and(|upstream| upstream.outside);
+        (conf.recovery.is_none() && !outside && !command.trim().is_empty())
             .then(|| format!("case %f in *.history) exit 1;; esac; {command}"))
     }
 

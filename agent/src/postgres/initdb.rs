@@ -74,6 +74,7 @@ impl Instance {
     /// An empty folder for the server's user beside the data directory.
     pub(super) fn unfinished_place(&self) -> Result<PathBuf, PgError> {
         let place = self.config().beside(UNFINISHED);
+        self.check_movable()?;
         self.finish_setting_aside()?;
         self.finish_deletion()?;
         self.remove_unfinished_tablespaces(&place)?;

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
 const SAVED: &str = "node-files.json";
@@ -48,6 +50,34 @@ enum Entry {
 struct NodeFiles {
     entries: BTreeMap<PathBuf, Entry>,
     include_dirs: BTreeSet<PathBuf>,
+}
+
+/// An open file or directory. The agent may be root, and the server's user can replace any name with a symbolic link.
+pub(super) struct Handle(fs::File);
+
+impl Handle {
+    /// `None` if `name` is missing below `root`, or if it leads through a symbolic link.
+    pub(super) fn open(root: &Path, name: &Path) -> Result<Option<Handle>, PgError> {
+        let open = || -> io::Result<Option<Handle>> {
+            let path = root.canonicalize()?.join(name);
+            let file = fs::OpenOptions::new()
+                .read(true)
+                .custom_flags(libc::O_PATH)
+                .open(&path)?;
+            let handle = Handle(file);
+            Ok((fs::read_link(handle.path())? == path).then_some(handle))
+        };
+        match open() {
+            Ok(handle) => Ok(handle),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            Err(error) => Err(PgError::file("open", &root.join(name))(error)),
+        }
+    }
+
+    /// A path that refers to the same object until the handle is dropped.
+    pub(super) fn path(&self) -> PathBuf {
+        PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
+    }
 }
 
 struct Collector<'a> {
@@ -100,7 +130,14 @@ impl Collector<'_> {
             }
             return Ok(());
         }
-        let content = match fs::read(&actual) {
+        let content = match &name {
+            Some(name) => match Handle::open(self.root, name)? {
+                Some(file) => fs::read(file.path()),
+                None => Err(io::Error::other("the file was replaced concurrently")),
+            },
+            None => fs::read(&actual),
+        };
+        let content = match content {
             Ok(content) => content,
             // The file is either not replaced, or unusable for the server too.
             Err(error) if name.is_none() || error.kind() == ErrorKind::PermissionDenied => return Ok(()),
@@ -234,7 +271,11 @@ impl NodeFiles {
 
     fn write(&self, root: &Path, account: &Account) -> Result<(), PgError> {
         for (name, entry) in &self.entries {
-            let path = root.join(name);
+            let parent = Handle::open(root, name.parent().unwrap_or(name))?;
+            let (Some(parent), Some(file_name)) = (&parent, name.file_name()) else {
+                continue;
+            };
+            let path = parent.path().join(file_name);
             let keep = matches!(entry, Entry::Directory) && path.is_dir() && !path.is_symlink();
             if !keep {
                 remove(&path)?;
@@ -252,10 +293,12 @@ impl NodeFiles {
             durable_file::sync_parent(&path)?;
         }
         for directory in &self.include_dirs {
-            for file in list(&root.join(directory), is_included)? {
-                let name = directory.join(file);
-                if !self.entries.contains_key(&name) {
-                    remove(&root.join(name))?;
+            let Some(handle) = Handle::open(root, directory)? else {
+                continue;
+            };
+            for file in list(&handle.path(), is_included)? {
+                if !self.entries.contains_key(&directory.join(&file)) {
+                    remove(&handle.path().join(file))?;
                 }
             }
         }
@@ -307,6 +350,22 @@ mod tests {
         let path = root.join(name);
         fs::create_dir_all(path.parent().expect("a parent")).expect("directories");
         fs::write(path, content).expect("a file");
+    }
+
+    #[test]
+    fn nothing_is_removed_through_a_symbolic_link() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [data, other] = ["data", "other"].map(|name| dir.path().join(name));
+        put(
+            &data,
+            "postgresql.conf",
+            "include_dir 'd'\ninclude_if_exists 'd/a.conf'\n",
+        );
+        put(&other, "a.conf", "");
+        let files = NodeFiles::collect(&data, &data).expect("collected");
+        std::os::unix::fs::symlink(&other, data.join("d")).expect("a link");
+        files.write(&data, &Account::of_this_process()).expect("written");
+        assert!(other.join("a.conf").exists());
     }
 
     #[test]

@@ -7,6 +7,7 @@ use super::control_file::ControlData;
 use super::data_dir::blocked_way;
 use super::fork_point::fork_point;
 use super::lifecycle::{STANDBY_SIGNAL, is_shut_down};
+use super::node_files::Handle;
 use super::program::Program;
 use super::{Instance, PgError, RewindReport, ServerConf, StopMode, durable_file, wal_files};
 use agent_core::pg::{ControlState, Lsn, Position, TimelineHistory, TimelineId};
@@ -222,8 +223,10 @@ impl Instance {
             let wanted =
                 segment.is_some_and(|(timeline, start)| belongs(timeline) && start.0 >= first && start < end);
             let history = name.to_str().is_some_and(|name| name.ends_with(".history"));
-            if wanted || history {
-                copy_durably(&entry.path(), &place.join(&name))?;
+            if (wanted || history)
+                && let Some(file) = Handle::open(&folder, Path::new(&name))?
+            {
+                copy_durably(&file.path(), &place.join(&name))?;
                 self.account().own(&place.join(&name))?;
             }
         }

@@ -31,7 +31,7 @@ impl Instance {
     }
 
     /// Whether `from` is a primary on `timeline`, and a standby connected to one of `slots` confirms, within a few
-    /// seconds, all WAL that the primary has flushed so far.
+    /// seconds, all WAL that the primary has flushed so far. If `slots` is empty, only the primary is checked.
     ///
     /// # Errors
     /// If the source cannot be queried.
@@ -49,8 +49,11 @@ impl Instance {
         let Some([Some(flushed), Some(segment)]) = rows.first().map(Vec::as_slice) else {
             return Ok(false);
         };
-        if slots.is_empty() || look::timeline_of_walfile(segment) != Some(timeline) {
+        if look::timeline_of_walfile(segment) != Some(timeline) {
             return Ok(false);
+        }
+        if slots.is_empty() {
+            return Ok(true);
         }
         let sql = format!(
             "SELECT slot_name FROM pg_replication_slots WHERE active AND restart_lsn >= {}",

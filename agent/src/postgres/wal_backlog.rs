@@ -17,6 +17,19 @@ use std::time::Duration;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// A pass continues after a failure, because many commands reject a file that is already in the archive.
 const MAX_FAILURES: usize = 3;
+const POLL: Duration = Duration::from_millis(5);
+
+/// Kills a command's process group when dropped, so that an abandoned command does not keep reading `pg_wal`.
+struct KillOnDrop(Option<u32>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // The command may have just exited.
+            let _ = killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL);
+        }
+    }
+}
 
 /// Which segments the agent may archive.
 #[derive(Debug, Clone)]
@@ -95,6 +108,20 @@ pub(super) fn file_settings(data_dir: &Path) -> BTreeMap<String, String> {
         .flat_map(|name| setting_lines(&data_dir.join(name)))
         .map(|line| (line.name, line.value))
         .collect()
+}
+
+/// Whether a restartpoint could recycle a segment that the agent is archiving. Unless `archive_mode` is `always`, a
+/// standby ignores `.ready` files, and its WAL receiver then overwrites the file that the command has open.
+pub(super) fn has_unprotected_backlog(data_dir: &Path) -> bool {
+    let is_waiting = |name: &String| {
+        name.strip_suffix(".ready")
+            .is_some_and(|segment| segment.len() == 24)
+    };
+    let names = file_names(&wal_files::folder(data_dir).join("archive_status"));
+    names.is_ok_and(|names| names.iter().any(is_waiting))
+        && file_settings(data_dir)
+            .get("archive_mode")
+            .is_some_and(|mode| !mode.eq_ignore_ascii_case("always"))
 }
 
 /// Replaces the placeholders of an `archive_command`.
@@ -194,12 +221,18 @@ impl Instance {
             .off_thread(move |_| Ok(command.spawn()))
             .await?
             .map_err(failed)?;
-        let group = child.id();
-        let Ok(output) = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await else {
-            if let Some(group) = group {
-                // The command may have just exited.
-                let _ = killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL);
+        let mut group = KillOnDrop(child.id());
+        // pg_rewind truncates and rewrites segments in place.
+        let rewinding = async {
+            while self.job() != Some("rewind") {
+                tokio::time::sleep(POLL).await;
             }
+        };
+        let finished = tokio::select! {
+            finished = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()) => finished,
+            () = rewinding => return Err(failed(io::Error::other("interrupted by a rewind"))),
+        };
+        let Ok(output) = finished else {
             return Err(PgError::Deadline {
                 doing: "run archive_command",
                 after: COMMAND_TIMEOUT,
@@ -207,6 +240,7 @@ impl Instance {
             });
         };
         let output = output.map_err(failed)?;
+        group.0.take();
         if output.status.success() {
             return Ok(());
         }
@@ -226,6 +260,21 @@ mod tests {
     #[test]
     fn placeholders_are_expanded_as_postgresql_does() {
         assert_eq!(expand("cp %p /%%f/%%%f", "A"), "cp pg_wal/A /%f/%A");
+    }
+
+    #[test]
+    fn waiting_segments_need_protection_unless_the_standby_archives() {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir_all(dir.path().join("pg_wal/archive_status")).expect("directories");
+        for (name, content, expected) in [
+            ("postgresql.conf", "archive_mode = on\n", false),
+            ("pg_wal/archive_status/00000002.history.ready", "", false),
+            ("pg_wal/archive_status/000000020000000000000001.ready", "", true),
+            ("postgresql.conf", "archive_mode = always\n", false),
+        ] {
+            std::fs::write(dir.path().join(name), content).expect("a file");
+            assert_eq!(has_unprotected_backlog(dir.path()), expected, "{name}");
+        }
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub struct Args {
     /// Standby to reinitialize
     #[arg(value_name = "NODE")]
     node: String,
-    /// Delete the old data before the copy; refused unless the primary and another standby have all of its commits
+    /// Delete the old data before the copy; with two data nodes, the primary then has the only copy
     #[arg(long)]
     delete_old_data: bool,
     /// Do not wait for the standby to resume streaming

@@ -214,9 +214,7 @@ async fn a_standby_is_copied_anew(scene: &Scene) -> Result<()> {
     );
     cluster.wait_all_in_sync(RECOVERY).await?;
     let delete = ["reinit", node.name(), "--yes", "--delete-old-data"];
-    let deleted = cluster.pgctl(&delete).await?.status.success();
-    let redundant = cluster.data_nodes().count() > 2;
-    ensure!(deleted == redundant, "deleted: {deleted}, expected: {redundant}");
+    cluster.pgctl_ok(&delete).await?;
     cluster.wait_all_in_sync(RECOVERY).await.map(drop)
 }
 
