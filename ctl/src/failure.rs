@@ -121,11 +121,12 @@ impl Failure {
                 next
             }
             Failure::Unreachable { tried } => {
-                eprintln!("pgctl: could not connect to any agent:");
+                let (summary, hint) = connection_failure(tried);
+                eprintln!("pgctl: {summary}:");
                 for line in tried {
                     eprintln!("  {}", plain(line));
                 }
-                "Specify an agent with --endpoint HOST:PORT or PGCTL_ENDPOINT, or check \"systemctl status pgctl-agent\" on a node."
+                hint
             }
             Failure::Declined => {
                 eprintln!("pgctl: canceled; nothing was changed");
@@ -141,5 +142,33 @@ impl Failure {
             eprintln!("  next: {}", plain(next));
         }
         ExitCode::from(self.code())
+    }
+}
+
+/// The summary and hint for a list of failed attempts. The cause affects only the wording, never the exit code.
+fn connection_failure(tried: &[String]) -> (&'static str, &'static str) {
+    if tried.iter().any(|line| line.contains("authentication failed")) {
+        (
+            "could not authenticate to any agent",
+            "Use sudo on a node, or specify a valid secret or credential with --secret-file or PGCTL_SECRET_FILE.",
+        )
+    } else {
+        (
+            "could not connect to any agent",
+            "Specify an agent with --endpoint HOST:PORT or PGCTL_ENDPOINT, or check \"systemctl status pgctl-agent\" on a node.",
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rejected_credential_gets_its_own_hint() {
+        let expired = trust::refused(&std::io::Error::other("CertificateExpired")).expect("a refusal");
+        let tried = ["n1: connection timed out".to_owned(), format!("n2: {expired}")];
+        assert!(connection_failure(&tried).1.contains("--secret-file"));
+        assert!(connection_failure(&tried[..1]).1.contains("--endpoint"));
     }
 }

@@ -43,6 +43,14 @@ impl fmt::Display for Span {
     }
 }
 
+/// A number and a noun with a regular plural: `1 step`, `2 steps`.
+#[must_use]
+pub fn counted(number: impl fmt::Display, noun: &str) -> String {
+    let number = number.to_string();
+    let ending = if number == "1" { "" } else { "s" };
+    format!("{number} {noun}{ending}")
+}
+
 /// 1970-01-01 00:00. Unlike `jiff::Timestamp`, a `DateTime` covers all of the year 9999.
 pub const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 

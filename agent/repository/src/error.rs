@@ -45,8 +45,8 @@ pub enum Error {
     NotThisOne { repository: String, why: String },
     /// An object is not what was written.
     #[error(
-        "repository \"{repository}\": object \"{key}\" is damaged: {why}; fetch it from another repository, \
-         or take a new backup"
+        "repository \"{repository}\": object \"{key}\" is damaged: {why}; run \"pgctl backup verify\" \
+         to see what is affected"
     )]
     Damaged {
         repository: String,

@@ -120,8 +120,8 @@ async fn make(job: &Job, next: Move) -> Result<(), Stop> {
         Move::CleanUp(step) => cleanup::clean_up(job, step).await,
         Move::Undo(step) => cleanup::undo(job, step).await,
         Move::EndAbort => {
-            let done = job.rollout.next();
-            let mut message = format!("aborted by an operator; {done} steps remain applied");
+            let done = agent_core::units::counted(job.rollout.next(), "step");
+            let mut message = format!("aborted by an operator; {done} still applied");
             if !job.rollout.left.is_empty() {
                 message.push_str("; ");
                 message.push_str(&job.rollout.left);

@@ -129,7 +129,7 @@ async fn list(globals: &Globals) -> Result<(), Failure> {
             time(one.revoked_unix_ms),
         ]
     });
-    output::table(&["NAME", "ROLE", "UNTIL", "TAKEN BACK"], rows)
+    output::table(&["NAME", "ROLE", "EXPIRES", "REVOKED"], rows)
 }
 
 /// `granted`: the role, and until when; without it all is taken back.

@@ -188,7 +188,7 @@ async fn show(frame: &Frame, doc: bool) -> Result<(), Failure> {
         }
         row
     });
-    let headings = ["KEY", "VALUE", "DEFAULT", "ALLOWED", "FOR"];
+    let headings = ["KEY", "VALUE", "DEFAULT", "ALLOWED", "DESCRIPTION"];
     output::table(if doc { &headings } else { &headings[..3] }, rows)
 }
 

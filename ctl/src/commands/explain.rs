@@ -93,8 +93,5 @@ fn gates(gates: &[Gate]) -> Result<(), Failure> {
             text_or_dash(&gate.next),
         ]
     };
-    output::table(
-        &["GATE", "ID", "FOUND", "WHAT WOULD OPEN IT"],
-        gates.iter().map(row),
-    )
+    output::table(&["STATUS", "ID", "DETAIL", "HINT"], gates.iter().map(row))
 }

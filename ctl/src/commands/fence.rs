@@ -177,7 +177,7 @@ async fn test(frame: &Frame, request: TestFenceRequest) -> Result<(), Failure> {
     match frame.format {
         Format::Json => output::json(&test)?,
         Format::Table => output::table(
-            &["AGENT", "SAYS", "DEVICE", "TOOK", "DETAIL"],
+            &["AGENT", "RESULT", "DEVICE", "DURATION", "DETAIL"],
             test.results.iter().chain(&test.turned_off).map(row),
         )?,
     }

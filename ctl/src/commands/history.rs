@@ -33,14 +33,14 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     output::table(
         &[
             "EPOCH",
-            "HOLDER",
+            "PRIMARY",
             "CAUSE",
             "GRANTED",
             "WRITABLE AFTER",
             "TL",
             "LSN",
-            "MAY HAVE LOST",
-            "WHY",
+            "POSSIBLE LOSS",
+            "REASON",
         ],
         records.iter().map(row),
     )?;

@@ -219,7 +219,16 @@ async fn list(frame: &Frame) -> Result<(), Failure> {
         ]
     };
     let headings = [
-        "ID", "NODE", "KIND", "VOTES", "PEER", "HTTP", "POSTGRES", "HEARD", "AGENT", "TAGS",
+        "ID",
+        "NODE",
+        "KIND",
+        "VOTES",
+        "PEER",
+        "HTTP",
+        "POSTGRES",
+        "LAST SEEN",
+        "AGENT",
+        "TAGS",
     ];
     output::table(&headings, members.iter().map(row))
 }

@@ -4,6 +4,7 @@ use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
+use crate::units::utc;
 use serde::{Deserialize, Serialize};
 
 /// What an operator wants to happen then.
@@ -51,10 +52,11 @@ impl ClusterState {
         let to = planned
             .to
             .map_or_else(|| "the best available standby".to_owned(), |to| self.name_of(to));
+        let due = utc(i64::try_from(planned.due.0 / 1_000).unwrap_or(i64::MAX));
         self.record(
             at,
             "switchover-planned",
-            format!("to {to}, for {} ms since 1970", planned.due.0),
+            format!("to {to}, at {} {} UTC", due.date(), due.time()),
         );
         Ok(Applied::Done)
     }

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
+use crate::units::counted;
 
 fn bounded(text: &str) -> String {
     text.chars().take(MESSAGE_MAX).collect()
@@ -133,9 +134,9 @@ impl ClusterState {
             ..Rollout::default()
         });
         let text = format!(
-            "{}: {} steps in database \"{}\"",
+            "{}: {} in database \"{}\"",
             plan.name,
-            plan.steps.len(),
+            counted(plan.steps.len(), "step"),
             plan.database
         );
         self.record(at, "rollout-started", text);
@@ -265,12 +266,14 @@ impl ClusterState {
         match lost {
             // Agents of level 0 do not know the word, and have to come to the same state.
             Some(lost) if taken_back && self.level > 0 => {
-                let text =
-                    format!("{lost} steps were reverted: a later part of their statement was rejected");
+                let text = format!(
+                    "reverted {}: a later part of the statement was rejected",
+                    counted(lost, "step")
+                );
                 self.record(at, "rollout-steps-taken-back", text);
             }
             Some(lost) => {
-                let text = format!("{lost} completed steps were lost in a failover and will be repeated");
+                let text = format!("repeating {} lost in a failover", counted(lost, "completed step"));
                 self.record(at, "rollout-steps-lost", text);
             }
             None => {}

@@ -190,22 +190,24 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     number!(
         "switchover_deadline_ms",
         "a duration (default unit: ms), 1s to 1h",
-        "Timeout for preparing a switchover, and for stopping the old primary.",
+        "How long a switchover may rehearse after its first checkpoint, and how long the old primary's \
+         shutdown may make no progress. A rehearsal (a checkpoint and the target's replay) must finish \
+         within a sixth of this time, or 1 s if that is longer.",
         switchover_deadline_ms
     ),
     number!(
         "hang_after_ms",
         "a duration (default unit: ms), 1s to 10min",
-        "How long an open session, a new connection or a commit may get no response before the server \
-         is considered hung. A hung primary is stopped and fails over, or restarts if no standby can \
-         be promoted.",
+        "How long a primary may serve no one before it is fenced, provided that another node can take \
+         over. Failing logins or slow commits alone only raise an alert.",
         hang_after_ms
     ),
     number!(
         "io_stall_after_ms",
         "a duration (default unit: ms), 1s to 10min",
         "How long a 4 kB write to the data or WAL volume may take before the volume is considered \
-         stalled. A stalled primary releases its lease if another node can be promoted.",
+         stalled. The primary then releases its lease if another node can be promoted, unless WAL still \
+         grows (WAL volume) or queries still run (separate data volume).",
         io_stall_after_ms
     ),
     number!(

@@ -74,7 +74,7 @@ fn a_backfill_that_fails_behind_its_first_batch_is_not_told_to_have_had_no_effec
             message.contains(&format!("{changed} rows updated by step 2")),
             "{message}"
         );
-        assert!(message.contains("1 steps remain applied"), "{message}");
+        assert!(message.contains("1 step still applied"), "{message}");
     });
 }
 
@@ -189,7 +189,7 @@ fn what_can_only_be_brought_to_its_end_is_when_its_rollout_is_aborted() {
                     "{change}, cancelled: {cancelled}"
                 );
                 assert!(
-                    stage.message().contains("1 steps remain applied"),
+                    stage.message().contains("1 step still applied"),
                     "{}",
                     stage.message()
                 );

@@ -138,7 +138,7 @@ pub async fn list(format: Format, which: &Which) -> Result<(), Failure> {
         return output::json(&all);
     }
     let headings = [
-        "BACKUP", "STATE", "ENDED", "TOOK", "NODE", "TIMELINE", "STOP", "SIZE", "STORED", "NOTE",
+        "BACKUP", "STATE", "ENDED", "DURATION", "NODE", "TIMELINE", "STOP", "SIZE", "STORED", "NOTE",
     ];
     let rows = all.iter().map(|backup| {
         vec![

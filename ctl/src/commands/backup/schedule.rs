@@ -52,13 +52,13 @@ fn print(format: Format, reply: &ScheduleReply) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(reply);
     }
-    let headings = ["WORK", "SCHEDULE (UTC)", "NEXT", "NOW", "LAST DONE", "BY"];
+    let headings = ["JOB", "SCHEDULE", "NEXT", "RUNNING", "LAST SUCCESS", "NODE"];
     output::table(&headings, reply.work.iter().map(work))?;
     if reply.records.is_empty() {
         return Ok(());
     }
     output::line("")?;
-    let headings = ["ENDED", "WORK", "OUTCOME", "ATTEMPT", "NODE", "TOOK", "WHAT"];
+    let headings = ["ENDED", "JOB", "OUTCOME", "ATTEMPT", "NODE", "DURATION", "DETAIL"];
     let skipped = reply.records.len().saturating_sub(SHOWN);
     output::table(&headings, reply.records.iter().skip(skipped).map(record))
 }

@@ -199,9 +199,9 @@ fn finish(format: Format, status: &Status) -> Result<(), Failure> {
     match rollout.phase.as_str() {
         "done" if format == Format::Json => Ok(()),
         "done" => output::line(format!(
-            "{}: {} steps are done; other sessions waited at most {} ms; schema {}",
+            "{}: {} done; other sessions waited at most {} ms; schema {}",
             rollout.name,
-            rollout.steps.len(),
+            agent_core::units::counted(rollout.steps.len(), "step"),
             rollout.longest_stall_ms,
             rollout.fingerprint
         )),

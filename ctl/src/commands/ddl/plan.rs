@@ -193,8 +193,8 @@ fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
 
 fn text(shown: &Shown) -> String {
     let mut lines = vec![format!(
-        "{} steps in {}, PostgreSQL {}, schema read from {}{}",
-        shown.steps.len(),
+        "{} in {}, PostgreSQL {}, schema read from {}{}",
+        agent_core::units::counted(shown.steps.len(), "step"),
         shown.database,
         shown.server_version / 10_000,
         shown.schema_of,

@@ -13,7 +13,7 @@ pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
         return output::json(&found);
     }
     let headings = [
-        "DUMP", "DATABASE", "FORMAT", "ENDED", "TOOK", "NODE", "SIZE", "STORED",
+        "DUMP", "DATABASE", "FORMAT", "ENDED", "DURATION", "NODE", "SIZE", "STORED",
     ];
     output::table(&headings, found.iter().map(row))
 }

@@ -38,7 +38,7 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         "LAST ARCHIVED",
         "AT",
         "ARCHIVED",
-        "THERE ALREADY",
+        "ALREADY STORED",
         "FAILED",
         "QUARANTINED",
     ];
