@@ -33,13 +33,16 @@ pub struct Vitals {
     /// Unused. Agents of versions 0.1 and 0.2 reject a report without it.
     pub hangs: u32,
     /// For how long the postmaster has been unable to run.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Pulse::is_answered")]
     pub postmaster: Pulse,
     /// When an application's query was last seen to run or finish; `None` if none was.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_served_ms_ago: Option<u64>,
+    /// An application is waiting for WAL to be written.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub clients_wait_for_wal: bool,
     /// When the WAL was last seen to grow, here or on a standby; `None` if it was not.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal_advanced_ms_ago: Option<u64>,
 }
 
@@ -81,6 +84,10 @@ pub struct Disk {
 }
 
 impl Pulse {
+    fn is_answered(&self) -> bool {
+        self.silent_ms == 0
+    }
+
     /// Whether the answer is overdue.
     #[must_use]
     pub fn is_late(&self) -> bool {
@@ -153,10 +160,16 @@ impl Vitals {
     }
 
     /// For how long there has been evidence that the server serves no one, milliseconds: nothing answers and no WAL is
-    /// written, or no connection can be accepted and no open one is in use. A failing login alone is no such evidence.
+    /// written, or commits are stuck, or no connection can be accepted; and no open connection is in use.
+    /// A failing login alone is no such evidence.
     #[must_use]
     pub fn serves_no_one_ms(&self) -> u64 {
-        let silent = self.kept.silent_ms.min(self.fresh.silent_ms);
+        let stuck = if self.clients_wait_for_wal {
+            self.commit.silent_ms
+        } else {
+            0
+        };
+        let silent = self.kept.silent_ms.min(self.fresh.silent_ms).max(stuck);
         let silent = silent.min(self.wal_advanced_ms_ago.unwrap_or(u64::MAX));
         let unreachable = self.postmaster.silent_ms.min(self.fresh.silent_ms);
         silent

@@ -5,7 +5,7 @@ use super::node::{Node, ServerSide};
 use super::perform::{PROPOSAL, shut_down};
 use crate::postgres::{Instance, StopMode};
 use crate::wall_time::stamp as wall;
-use agent_core::cluster::{ClusterState, Command, SwitchoverPhase, choose_target};
+use agent_core::cluster::{ClusterState, Command, Switchover, SwitchoverPhase, choose_target};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::Server;
 use std::sync::Arc;
@@ -119,7 +119,8 @@ async fn order(node: &Node, state: &ClusterState) -> Result<(RequestId, NodeId),
     let age = |of| node.reports.age(of);
     let to = choose_target(state, &node.reports.view(), age).map_err(|unfit| unfit.found)?;
     let request = RequestId(format!(
-        "machine-stops-{}-e{}-{}",
+        "{}-{}-e{}-{}",
+        Switchover::MACHINE_STOPS,
         node.id(),
         state.epoch,
         node.incarnation

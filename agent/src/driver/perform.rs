@@ -383,7 +383,13 @@ pub(super) async fn shut_down(
     let hands = server.hands.lock().await;
     let data = server.instance.data_id().await;
     let switchover = node.consensus.state().switchover.is_some();
-    let stopped = if switchover {
+    let hands_over = node
+        .consensus
+        .state()
+        .switchover
+        .as_ref()
+        .is_some_and(|running| running.to != running.from);
+    let stopped = if hands_over {
         server.instance.stop_for_switchover(deadline).await
     } else {
         server.instance.stop(StopMode::Fast, deadline).await

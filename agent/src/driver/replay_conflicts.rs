@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-const POLL: Duration = Duration::from_millis(25);
+const POLL: Duration = Duration::from_millis(15);
 
 fn urgency(node: &Node, state: &ClusterState, pg: &PgObservation) -> Option<ReplayUrgency> {
     let peers = node.peers(node.clock.now(), REPORT_FRESH);

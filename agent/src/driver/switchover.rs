@@ -9,7 +9,7 @@ use crate::postgres::PgError;
 use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Command, Switchover};
 use agent_core::decide::cluster::switchover_checks;
-use agent_core::ids::RequestId;
+use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::Lsn;
 use agent_core::units::{Size, Span};
 use agent_core::view::{Preparation, Server};
@@ -131,7 +131,10 @@ impl Preparer<'_> {
             let replay = marked.elapsed();
             // A restart in place is expected to take as long as its shutdown.
             let in_place = self.switchover.to == self.switchover.from;
-            if in_place || is_short_enough(checkpoint + replay, previous, limit) {
+            if in_place
+                || self.switchover.is_emergency()
+                || is_short_enough(checkpoint + replay, previous, limit)
+            {
                 return Ok(());
             }
             wait(format!(
@@ -180,10 +183,28 @@ impl Preparer<'_> {
             Some(Server::Standby(standby)) if standby.replay_paused => {
                 "replay is paused, so run pg_wal_replay_resume() there"
             }
-            _ => "check its disk and recovery_min_apply_delay",
+            _ => "check its disk, long queries and recovery_min_apply_delay",
         };
         let left = Size(primary.position.lsn.bytes_since(replayed));
-        (replayed < mark).then(|| format!("node \"{name}\" has {left} of WAL left to replay; {hint}"))
+        if replayed < mark {
+            return Some(format!(
+                "node \"{name}\" has {left} of WAL left to replay; {hint}"
+            ));
+        }
+        // This node takes the target's place among the standbys that the first commit needs.
+        let rule = state.sync_rule()?;
+        let is_ready = |member: &&NodeId| {
+            primary.standbys.iter().any(|sender| {
+                sender.replay >= mark && state.follower(**member, &sender.application_name).is_some()
+            })
+        };
+        let ready = rule.members.iter().filter(is_ready).count();
+        (ready < rule.k as usize).then(|| {
+            format!(
+                "only {ready} of the {} required synchronous standbys have replayed their WAL",
+                rule.k
+            )
+        })
     }
 
     /// Pauses the poolers, reports readiness, and waits for the coordinator.

@@ -87,7 +87,7 @@ fn runs_postgres(pid: i32) -> bool {
 }
 
 /// The server's own processes, by the beginning of their titles. A walsender hands out WAL that is written, and commits nothing.
-const NEVER_ANSWER: [&str; 12] = [
+const NEVER_ANSWER: [&str; 13] = [
     "archiver",
     "autovacuum launcher",
     "background writer",
@@ -96,6 +96,7 @@ const NEVER_ANSWER: [&str; 12] = [
     "logger",
     "slotsync worker",
     "startup",
+    "stats collector",
     "walreceiver",
     "walsender",
     "walsummarizer",

@@ -7,12 +7,13 @@ use agent_core::vitals::Connections;
 use std::time::{Duration, Instant};
 
 const DOING: &str = "check whether the server responds";
-/// The number of client sessions, their limit, and whether an application is being served. This reads only shared memory.
+/// The number of client sessions, their limit, and whether an application is being served or is waiting for WAL.
 const CLIENTS: &str = "SELECT count(*), \
     current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int \
     - coalesce(current_setting('reserved_connections', true)::int, 0), \
     bool_or(application_name NOT LIKE 'pgctl-%' AND (state_change BETWEEN now() - interval '1.5 s' AND clock_timestamp() \
-      OR state = 'active' AND coalesce(wait_event_type IN ('Timeout', 'Client'), true))) \
+      OR state = 'active' AND coalesce(wait_event_type IN ('Timeout', 'Client'), true))) IS TRUE, \
+    bool_or(application_name NOT LIKE 'pgctl-%' AND wait_event ILIKE 'WAL%') IS TRUE \
     FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
 /// Waits for no standby, and for no lock for long.
 const COMMIT_SETTINGS: [&str; 3] = [
@@ -41,6 +42,8 @@ pub struct KeptPulse {
     pub connections: Option<Connections>,
     /// An application's query was running or had just finished.
     pub serves_clients: bool,
+    /// An application was waiting for WAL to be written.
+    pub clients_wait_for_wal: bool,
 }
 
 /// A commit on a session that is kept open.
@@ -62,10 +65,11 @@ impl KeptPulse {
             return Beat::Nothing;
         };
         let result = instance.control_values(DOING, CLIENTS, deadline).await;
-        if let Ok([used, limit, serves @ ..]) = result.as_deref() {
+        if let Ok([used, limit, serves, waits]) = result.as_deref() {
             let numbers = used.parse().ok().zip(limit.parse().ok());
             self.connections = numbers.map(|(used, limit)| Connections { used, limit });
-            self.serves_clients = serves == ["t"];
+            self.serves_clients = serves == "t";
+            self.clients_wait_for_wal = waits == "t";
         } else if !instance.control().is_open_to(pid) {
             // A login that fails says nothing about open sessions.
             return Beat::Nothing;
@@ -154,9 +158,11 @@ impl Instance {
     pub fn postmaster_beat(&self) -> Beat {
         match self.postmaster_process() {
             None => Beat::Nothing,
-            Some(process) if process.is_stopped() => Beat::Silent("it is stopped by a signal".to_owned()),
+            Some(process) if process.is_stopped() => {
+                Beat::Silent("the postmaster is stopped by a signal".to_owned())
+            }
             Some(process) if process.waits_for_io() => {
-                Beat::Silent("it is in uninterruptible sleep".to_owned())
+                Beat::Silent("the postmaster is in uninterruptible sleep".to_owned())
             }
             Some(_) => Beat::Answered,
         }
@@ -178,7 +184,7 @@ impl Instance {
             Err(PgError::NotReady { .. }) => Beat::Nothing,
             Err(error) if is_full(&error) => Beat::Answered,
             // Until a server has served its first session it may just not have come that far.
-            Err(PgError::Connect { .. }) if !self.has_served(pid) => Beat::Nothing,
+            Err(PgError::Connect { answered: false, .. }) if !self.has_served(pid) => Beat::Nothing,
             Err(error) => Beat::Silent(error.to_string()),
         }
     }

@@ -18,7 +18,7 @@ const SQL_TIMEOUT: Duration = Duration::from_secs(1);
 /// for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the limit.
 const UNREADABLE_AFTER: u32 = 400;
 /// Terminates the sessions that the startup process waits for. Returns their process IDs.
-/// `pg_locks` shows every open transaction, even with `track_activities` off.
+/// `pg_locks` shows every open transaction, even with `track_activities` off, and logins that wait for a catalog lock.
 const TERMINATE_READERS: &str = "SELECT reader.pid \
     FROM pg_stat_get_activity(NULL) reader, pg_stat_get_activity(NULL) startup \
     WHERE startup.backend_type = 'startup' AND CASE \
@@ -28,7 +28,14 @@ const TERMINATE_READERS: &str = "SELECT reader.pid \
         WHEN startup.wait_event = 'RecoveryConflictSnapshot' THEN reader.backend_xmin IS NOT NULL \
         WHEN startup.wait_event IN ('BufferPin', 'RecoveryConflictTablespace') \
           THEN reader.pid IN (SELECT pid FROM pg_locks WHERE locktype = 'virtualxid') END \
-      THEN pg_terminate_backend(reader.pid) END";
+      THEN pg_terminate_backend(reader.pid) END \
+    UNION ALL SELECT pid FROM pg_locks WHERE CASE WHEN NOT granted \
+      AND pid NOT IN (SELECT pid FROM pg_stat_get_activity(NULL) WHERE datid IS NOT NULL OR backend_type = 'startup') \
+      AND EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' \
+        AND (wait_event_type = 'Lock' OR wait_event LIKE 'RecoveryConflict%')) \
+      THEN pg_terminate_backend(pid) END";
+/// Replay that pauses for less than this is not blocked.
+const READER_GRACE: Duration = Duration::from_millis(25);
 
 impl Instance {
     /// Waits until this standby has replayed every complete record before `end`, for as long as replay makes progress.
@@ -133,6 +140,10 @@ impl Instance {
         if resume && look.paused == Some(true) && look.has_target == Some(false) {
             self.control_rows(DOING, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
                 .await?;
+        }
+        tokio::time::sleep(READER_GRACE).await;
+        if self.ask(SQL_TIMEOUT).await?.replay != look.replay {
+            return Ok(Vec::new());
         }
         let terminated = self.control_values(DOING, TERMINATE_READERS, SQL_TIMEOUT).await?;
         let waiting = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";

@@ -28,6 +28,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use stopwatch::Stopwatch;
 
+/// More WAL than this between two samples was not written by the commit probe alone, bytes.
+const PROBE_WAL: u64 = 1_024;
+
 /// The probes of one server. Dropping the last clone ends their threads, each at the end of what it waits for.
 #[derive(Clone)]
 pub struct Probing {
@@ -59,6 +62,7 @@ struct Shared {
     ballast: AtomicU64,
     crashes: Mutex<Incidents>,
     postmaster: Mutex<Stopwatch>,
+    clients_wait_for_wal: Mutex<bool>,
     client_served: Mutex<Option<Instant>>,
     /// The furthest known WAL position, and when it was first seen.
     wal_end: Mutex<Option<(Position, Instant)>>,
@@ -122,6 +126,7 @@ impl Probing {
             crashes: happened,
             crashed_ms_ago: last.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
             hangs: 0,
+            clients_wait_for_wal: *lock(&shared.clients_wait_for_wal),
             postmaster: lock(&shared.postmaster).tick(now),
             client_served_ms_ago: lock(&shared.client_served).map(ms_since),
             wal_advanced_ms_ago: lock(&shared.wal_end).map(|(_, at)| ms_since(at)),
@@ -136,6 +141,9 @@ impl Probing {
     /// Records a WAL position of this server or of a standby.
     pub fn note_wal(&self, position: Position) {
         let mut end = lock(&self.running.shared.wal_end);
+        if end.is_some_and(|(known, _)| position.lsn.bytes_since(known.lsn) > PROBE_WAL) {
+            *lock(&self.running.shared.client_served) = Some(Instant::now());
+        }
         if end.is_none_or(|(known, _)| known.timeline != position.timeline || known.lsn < position.lsn) {
             *end = Some((position, Instant::now()));
         }

@@ -19,6 +19,7 @@ pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Resul
         while !shared.stopped() {
             timed(&shared.kept, pulse.beat(&server, DEADLINE)).await;
             *lock(&shared.connections) = pulse.connections;
+            *lock(&shared.clients_wait_for_wal) = pulse.clients_wait_for_wal;
             if pulse.serves_clients {
                 *lock(&shared.client_served) = Some(Instant::now());
             }

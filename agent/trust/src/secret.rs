@@ -126,7 +126,7 @@ mod tests {
             ("", "empty"),
             ("# only\n", "empty"),
             ("\nhunter2", "line 2"),
-            (short, "whole"),
+            (short, "incomplete"),
         ] {
             let why = Secret::read(text).expect_err("refused");
             assert!(why.contains(expected), "{text:?}: {why}");

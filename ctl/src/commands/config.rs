@@ -149,7 +149,7 @@ pub async fn run(
     }
 }
 
-async fn read(frame: &Frame) -> Result<Settings, Failure> {
+pub(super) async fn read(frame: &Frame) -> Result<Settings, Failure> {
     let ask = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
     frame.session.call(Intent::Read, ask).await
 }

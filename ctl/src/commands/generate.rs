@@ -55,7 +55,7 @@ enum Program {
 pub async fn run(frame: impl Fn() -> Result<Frame, Failure>, args: &Args) -> Result<(), Failure> {
     let cluster = async || frame()?.session.cluster().await;
     let text = match args.program {
-        Program::Haproxy => haproxy(&cluster().await?)?,
+        Program::Haproxy => for_lease(&haproxy(&cluster().await?)?, lease_ms(&frame()?).await?),
         Program::Pgbouncer => PGBOUNCER.to_owned(),
         Program::Prometheus => prometheus(&cluster().await?),
         Program::Alerts => ALERTS.to_owned(),
@@ -136,6 +136,20 @@ fn node_options(line: &str) -> Option<&str> {
     line.split_once(" check port 8008").map(|(_, options)| options)
 }
 
+async fn lease_ms(frame: &Frame) -> Result<u64, Failure> {
+    let settings = super::config::read(frame).await?.settings;
+    let lease = settings.iter().find(|setting| setting.key == "timing.lease_ms");
+    lease
+        .and_then(|setting| setting.value.parse().ok())
+        .ok_or_else(|| Failure::refused("failed", "the agent did not report \"timing.lease_ms\""))
+}
+
+/// Lets the primary's checks, which repeat every 500 ms, fail for longer than the lease before sessions are terminated.
+fn for_lease(haproxy: &str, lease_ms: u64) -> String {
+    let fall = (lease_ms.div_ceil(500) + 2).max(8);
+    haproxy.replace(" fall 8 rise ", &format!(" fall {fall} rise "))
+}
+
 /// The shipped file, each block of `server` lines replaced by the cluster's.
 fn haproxy(cluster: &Cluster) -> Result<String, Failure> {
     let own: String = servers(cluster)
@@ -192,6 +206,12 @@ mod tests {
                 .all(|rule| !rule["expr"].is_badvalue() && !rule["annotations"]["action"].is_badvalue())
         );
         serde_json::from_str::<serde_json::Value>(GRAFANA).expect("JSON");
+    }
+
+    #[test]
+    fn sessions_outlast_an_agent_that_is_absent_for_a_whole_lease() {
+        assert_eq!(for_lease(HAPROXY, 2_000), HAPROXY);
+        assert!(for_lease(HAPROXY, 8_000).contains("fastinter 500ms fall 18 "));
     }
 
     #[test]

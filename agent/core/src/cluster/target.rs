@@ -190,3 +190,18 @@ pub fn choose_target(
             next: "Specify a target with --to, or check \"pgctl explain\".".to_owned(),
         })
 }
+
+impl super::Switchover {
+    /// Prefix of the request with which a primary leaves a full WAL volume.
+    pub const DISK_FULL: &str = "disk-full";
+    /// Prefix of the request with which a primary hands over before its machine stops.
+    pub const MACHINE_STOPS: &str = "machine-stops";
+
+    /// Whether the primary is about to stop anyway, so that a slow switchover is better than none.
+    #[must_use]
+    pub fn is_emergency(&self) -> bool {
+        [Self::DISK_FULL, Self::MACHINE_STOPS]
+            .iter()
+            .any(|prefix| self.request.0.starts_with(prefix))
+    }
+}

@@ -192,6 +192,17 @@ fn a_stopped_postmaster_is_fenced_once_no_client_is_served() {
 }
 
 #[test]
+fn a_primary_whose_clients_all_wait_for_wal_is_fenced() {
+    let state = serving(SyncMode::Quorum);
+    let stuck = Vitals {
+        commit: silent(5_000),
+        clients_wait_for_wal: true,
+        ..Vitals::default()
+    };
+    assert_fenced(&serves(&state, stuck), "server-hangs");
+}
+
+#[test]
 fn a_hung_primary_without_a_successor_is_left_running() {
     let state = serving(SyncMode::Quorum);
     let mut view = serves(&state, hung(600_000));

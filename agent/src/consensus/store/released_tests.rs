@@ -87,8 +87,15 @@ fn check_log(release: &str) {
         .flatten()
         .zip(&state.history)
     {
-        // Their gates, asked again here, say the same.
-        assert_eq!(told["proof"], json(&wire::to_json(&record.proof)));
+        // The same checks pass. Their wording is that of the agent that applies the log.
+        let ids = |proof: &[String]| -> Vec<String> {
+            proof
+                .iter()
+                .map(|check| check.split_once(':').expect("an id").0.to_owned())
+                .collect()
+        };
+        let released: Vec<String> = serde_json::from_value(told["proof"].clone()).expect("a list of checks");
+        assert_eq!(ids(&released), ids(&record.proof));
     }
 }
 

@@ -12,7 +12,7 @@
 
 use super::successor::successor;
 use super::{Decision, NodeAction, NodeView};
-use crate::cluster::{Command, SwitchoverPhase};
+use crate::cluster::{Command, Switchover, SwitchoverPhase};
 use crate::ids::RequestId;
 use crate::reason::Reason;
 use crate::time::WallTime;
@@ -85,7 +85,12 @@ pub(super) fn hand_over_for_room(view: &NodeView<'_>) -> Option<NodeAction> {
     }
     // One name for the attempts of a minute: what did not come off is not repeated at once.
     let attempt = view.now.0 / HAND_OVER_EVERY_MS;
-    let request = RequestId(format!("disk-full-{}-e{}-{attempt}", view.me, view.state.epoch));
+    let request = RequestId(format!(
+        "{}-{}-e{}-{attempt}",
+        Switchover::DISK_FULL,
+        view.me,
+        view.state.epoch
+    ));
     if view.state.requests.iter().any(|(known, _)| *known == request) {
         return None;
     }

@@ -75,14 +75,10 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::Primary(primary) => keep(view, primary),
         Server::NoData => wait_for_new_epoch(view),
         Server::Starting => Decision::rest("server-starting"),
-        Server::Unresponsive { why } => Decision::wait(
+        Server::Unresponsive { why } => yields(view).filter(|_| !fenced).unwrap_or_else(|| Decision::wait(
             "server-unresponsive",
-            Reason::shut(
-                "server-answers",
-                why.clone(),
-                "The agent kills PostgreSQL if it remains unresponsive.",
-            ),
-        ),
+            Reason::shut("server-answers", why.clone(), "Another node takes over if PostgreSQL serves no one. To force that, run \"pgctl failover\"."),
+        )),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::rest("server-not-free"),
     }
 }
@@ -320,12 +316,14 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
         .filter(|s| s.from == view.me && s.epoch == epoch)
         && view.memory.checkpoint_for.as_ref() != Some(&switchover.request)
     {
-        return Decision::act(
-            "checkpoint-for-switchover",
-            NodeAction::Checkpoint {
-                request: switchover.request.clone(),
-            },
-        );
+        // The synchronous set must keep following the standbys during a long checkpoint.
+        return Decision {
+            rule: "checkpoint-for-switchover".to_owned(),
+            ..walk
+        }
+        .then(NodeAction::Checkpoint {
+            request: switchover.request.clone(),
+        });
     }
     match ailing::hand_over_for_room(view) {
         Some(hand_over) => Decision {

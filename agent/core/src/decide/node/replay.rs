@@ -7,7 +7,7 @@ use crate::view::{NodeReport, PgObservation, Server};
 /// Why replay must not wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplayUrgency {
-    /// This node is the target of a switchover. Queries are terminated, but an operator's replay pause is respected.
+    /// A switchover needs this node. Queries are terminated, but an operator's replay pause is respected.
     SwitchoverWaits,
     /// No server accepts writes until this one has replayed its WAL.
     WritesWait,
@@ -46,7 +46,12 @@ pub fn replay_urgency(
         return (standby.replay < standby.position.lsn || standby.replay_paused)
             .then_some(ReplayUrgency::WritesWait);
     }
-    let switchover = state.switchover.as_ref().filter(|running| running.to == me)?;
+    // The old primary can stand in for only one synchronous standby.
+    let needed = synchronous && state.sync_rule().is_some_and(|rule| rule.k > 1);
+    let switchover = state
+        .switchover
+        .as_ref()
+        .filter(|running| running.to == me || (needed && running.to != running.from))?;
     // The first checkpoint can take minutes, and reports may continue during it.
     let checkpointed = holder
         .and_then(|report| report.preparation.as_ref())

@@ -3,7 +3,7 @@
 //! * The replicated state always lists every rule that may be in force: a new one is committed (`SyncBegin`) before the
 //!   server is told of it, and an old one is dropped (`SyncDone`) only when every commit it may have acknowledged is on
 //!   `k` members of the new one.
-//! * That is shown by a mark in the WAL, written after a *fresh* connection has seen the new setting: by then the
+//! * That is shown by a mark in the WAL, written after the reload was confirmed: by then the
 //!   postmaster has signalled every walsender, and a walsender re-reads its configuration before it looks at the reply
 //!   that confirms the mark. Once all connected walsenders have confirmed it, none releases by the old rule any more.
 
