@@ -14,6 +14,7 @@ mod pg_tools;
 mod proof;
 mod quantity;
 #[cfg(test)]
+mod recovery_wait;
 mod reference;
 mod repositories;
 mod server;

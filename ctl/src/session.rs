@@ -24,6 +24,12 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// How long the end of a switchover or failover is looked for after its stream broke.
 const REJOIN: Duration = Duration::from_secs(60);
 
+/// For requests whose duration grows with the database. The agent reports a stall, and keepalives detect a lost agent.
+pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+
+/// The interval between keepalives during a request, and the timeout of each.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+
 /// Whether a request changes anything: it decides what a lost answer means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
@@ -187,7 +193,10 @@ impl Session {
     pub async fn connect(&self, endpoint: &str) -> Result<Channel, String> {
         let target =
             Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| error.to_string())?;
-        let target = target.connect_timeout(CONNECT);
+        let target = target
+            .connect_timeout(CONNECT)
+            .http2_keep_alive_interval(KEEPALIVE)
+            .keep_alive_timeout(KEEPALIVE);
         let connector = Connector::new(self.trust.clone());
         match tokio::time::timeout(CONNECT, connector.connect(&target)).await {
             Ok(Ok(channel)) => Ok(channel),

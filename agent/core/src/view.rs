@@ -253,6 +253,9 @@ pub struct Restarted {
     pub order: crate::ids::RequestId,
     /// The settings with which it does not start, and why: it runs with those that it had before.
     pub held: Option<String>,
+    /// The shutdown stalled, and the agent killed the server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub killed: bool,
 }
 
 /// What a node says of its archive. Backups are decided by it, and nothing else.

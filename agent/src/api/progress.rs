@@ -20,6 +20,8 @@ pub(super) type ProgressStream = ReceiverStream<Result<wire::Progress, Status>>;
 /// Allowed on top of the switchover's own deadlines before its outcome counts as unknown.
 const PATIENCE: Duration = Duration::from_secs(15);
 
+const POLL: Duration = Duration::from_secs(1);
+
 /// Who asked for what, and from where it started.
 #[derive(Debug, Clone)]
 pub(super) struct Watched {
@@ -74,11 +76,16 @@ pub(super) fn follow(service: &ControlService, watched: Watched) -> ProgressStre
             .switchover_deadline_ms
             .saturating_mul(2);
         let deadline = Duration::from_millis(deadline).saturating_add(PATIENCE);
-        // A checkpoint or a promotion may take any time. The agents end those that stall.
+        // A checkpoint, a shutdown or a promotion may take any time. The agents end those that stall.
         let overdue = async {
-            loop {
-                tokio::time::sleep(deadline).await;
+            let mut idle = Duration::ZERO;
+            while idle < deadline {
+                tokio::time::sleep(POLL).await;
                 let state = consensus.state();
+                let stopping = state
+                    .switchover
+                    .as_ref()
+                    .is_some_and(|running| running.phase == SwitchoverPhase::Stopping);
                 let promoting = state.epoch > watched.epoch && state.promotion.is_none();
                 let reports = overview.view();
                 let holder = state
@@ -91,14 +98,17 @@ pub(super) fn follow(service: &ControlService, watched: Watched) -> ProgressStre
                             .pg
                             .as_ref()
                             .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
+                        let busy = report
+                            .explain
+                            .iter()
+                            .any(|reason| reason.id == "server-free" && !reason.open);
                         report.preparation.is_some()
+                            || (stopping && busy)
                             || (promoting
                                 && replays
                                 && report.holder.is_some_and(|held| !held.left.is_zero()))
                     });
-                if !working {
-                    break;
-                }
+                idle = if working { Duration::ZERO } else { idle + POLL };
             }
         };
         let work = tell_stages(consensus.as_ref(), overview.as_ref(), &watched, began, &tell);

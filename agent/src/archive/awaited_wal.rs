@@ -13,8 +13,12 @@ const PASSED_BY_MS: i64 = 1_800_000;
 pub(super) enum Awaited {
     /// The backup is complete.
     There,
-    /// It is waited for.
-    Missing { repository: String, hole: Hole },
+    /// It is waited for. `stored` counts the segments up to the gap's end, and grows while a backlog is archived.
+    Missing {
+        repository: String,
+        hole: Hole,
+        stored: usize,
+    },
     /// The backup will never be complete, for this reason.
     Never(String),
 }
@@ -42,7 +46,18 @@ pub(super) async fn look(
             )));
         }
         let repository = repository.name().to_owned();
-        found = Awaited::Missing { repository, hole };
+        let last = Segment::parse(&hole.last).map(|last| last.number(there.segment_bytes.max(1)));
+        let stored = there
+            .segments
+            .values()
+            .flatten()
+            .filter(|number| Some(**number) <= last)
+            .count();
+        found = Awaited::Missing {
+            repository,
+            hole,
+            stored,
+        };
     }
     Ok(found)
 }

@@ -18,8 +18,8 @@ use tonic::transport::Endpoint;
 
 /// How often progress is told.
 const TELL: Duration = Duration::from_millis(250);
-/// How long a finished backup waits for the WAL that it needs, before it is told to be incomplete.
-const WAL_WITHIN: Duration = Duration::from_secs(300);
+/// How long archiving may get no closer to a finished backup's end before the backup is reported as incomplete.
+const WAL_STALL: Duration = Duration::from_secs(300);
 /// The segment with the backup's end is closed after this long, if it did not fill by itself.
 const SWITCH_AFTER: Duration = Duration::from_secs(1);
 const LOOK_SOONEST: Duration = Duration::from_millis(200);
@@ -382,6 +382,7 @@ impl Job {
         entry: &Catalogue,
     ) -> Result<(), String> {
         let begun = Instant::now();
+        let (mut seen, mut advanced) = (None, begun);
         let mut switched = false;
         let mut pause = LOOK_AGAIN;
         let mut archived = self.archive.pusher.archived();
@@ -389,7 +390,16 @@ impl Job {
             archived.borrow_and_update();
             let (repository, hole) = match self.look(repositories, line, entry).await? {
                 Awaited::There => return Ok(()),
-                Awaited::Missing { repository, hole } => (repository, hole),
+                Awaited::Missing {
+                    repository,
+                    hole,
+                    stored,
+                } => {
+                    if seen.replace(stored) != Some(stored) {
+                        advanced = Instant::now();
+                    }
+                    (repository, hole)
+                }
                 // The next one must not wait behind it.
                 Awaited::Never(why) => {
                     let next = match self.claimed {
@@ -403,7 +413,7 @@ impl Job {
                 }
             };
             // One that was ordered stays with its node: another attempt would copy everything again.
-            if begun.elapsed() >= WAL_WITHIN && self.claimed.is_none() {
+            if advanced.elapsed() >= WAL_STALL && self.claimed.is_none() {
                 return Err(format!(
                     "backup data is stored, but required WAL segments {} to {} are not archived in \
                      repository \"{repository}\". The backup becomes complete when they are archived. See \

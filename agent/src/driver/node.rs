@@ -173,6 +173,8 @@ pub(super) struct Desk {
     pub started: Option<i32>,
     /// An operator has restarted the server, and it has not been started yet.
     pub restarting: bool,
+    /// The rolling restart during which the server had to be killed.
+    pub killed_for: Option<agent_core::ids::RequestId>,
     /// Errands under way beside the loop: each at most once at a time.
     pub errands: BTreeSet<Errand>,
     /// The failures of each errand since its last success.
@@ -267,6 +269,7 @@ impl Node {
                 preparation: None,
                 started: None,
                 restarting: false,
+                killed_for: None,
                 errands: BTreeSet::new(),
                 errand_failures: BTreeMap::new(),
                 rewind_failures: (Epoch(0), 0),

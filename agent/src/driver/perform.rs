@@ -99,11 +99,7 @@ pub(super) async fn perform(
             node.desk().restarting = true;
             let stopped = stop(server).await;
             if let Err(error) = &stopped {
-                note(
-                    node,
-                    "shutdown-stalled",
-                    format!("killed the server during its restart: {error}"),
-                );
+                report_kill(node, error);
             }
             stopped
         }
@@ -356,6 +352,21 @@ pub(super) async fn stop(server: &ServerSide) -> Result<(), PerformError> {
     finish_shutdown(server, std::future::pending()).await
 }
 
+/// Records a stalled shutdown as an event, and as the outcome of this node's turn in a rolling restart.
+fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display) {
+    let state = node.consensus.state();
+    let order = state
+        .restart
+        .as_ref()
+        .filter(|order| order.turn == Some(node.id()));
+    node.desk().killed_for = order.map(|order| order.request.clone());
+    note(
+        node,
+        "shutdown-stalled",
+        format!("killed the server during its shutdown: {error}"),
+    );
+}
+
 /// Waits for the processes that outlive the shutdown checkpoint. Terminates them if they stall, or once `urgent` resolves.
 async fn finish_shutdown(server: &ServerSide, urgent: impl Future<Output = ()>) -> Result<(), PerformError> {
     let why = tokio::select! {
@@ -415,6 +426,7 @@ pub(super) async fn shut_down(
         Err(error) => {
             drop(hands);
             tracing::error!(%error, "the shutdown did not end in time; killing the server");
+            report_kill(node, &error);
             node.lease.stop_renewing(epoch);
             server.fencer.end_server(epoch).await;
             Err(error.into())

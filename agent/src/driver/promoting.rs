@@ -126,6 +126,10 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
         // A server that went on running was not promoted, which is what else lets clients in.
         let admitted = node.lease.admits_clients().await;
         admitted.map_err(|error| error.to_string())?;
+    }
+    // After an agent restart the roles exist, and a catalog lock could block this login.
+    let needs_roles = created && state.promotion.is_none();
+    if needs_roles {
         server
             .instance
             .ensure_roles()
@@ -156,7 +160,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
         at: wall(),
     };
     tell(&node, open).await?;
-    if !created {
+    if !needs_roles {
         server
             .instance
             .ensure_roles()

@@ -55,6 +55,7 @@ pub fn report(node: &Node) -> NodeReport {
         prepared_for: desk.memory.checkpoint_for.clone(),
         preparation: desk.preparation.clone(),
         restarted: restarted_for.map(|order| Restarted {
+            killed: desk.killed_for.as_ref() == Some(&order),
             order,
             held: node
                 .server

@@ -49,11 +49,15 @@ async fn pass(node: &Node, server: &ServerSide) -> Result<(), PgError> {
         .is_some_and(|disk| !disk.has_room(reserve));
     let mut horizon = None;
     if full {
-        let segments = server.instance.remove_archived_wal(members(node)).await?;
+        let ignored = dispensable_slots(node, server).await?;
+        let segments = server
+            .instance
+            .remove_archived_wal(members(node), ignored.clone())
+            .await?;
         if segments > 0 {
             tracing::warn!(segments, "removed archived WAL because the volume is nearly full");
         }
-        horizon = server.instance.wal_horizon(members(node)).await?;
+        horizon = server.instance.wal_horizon(members(node), ignored).await?;
     }
     let backlog = backlog(node, horizon);
     if full || (backlog.history.is_some() && !backlog.own_timelines.is_empty()) {
@@ -111,6 +115,31 @@ fn members(node: &Node) -> BTreeMap<String, ControlFile> {
         Some((state.slot_name(report.node), pg.control?))
     });
     controls.collect()
+}
+
+/// The slots of members that are not reporting, if those members can catch up from the archive.
+async fn dispensable_slots(node: &Node, server: &ServerSide) -> Result<Vec<String>, PgError> {
+    let state = node.consensus.state();
+    let control = node.observed.borrow().as_ref().and_then(|(_, pg)| pg.control);
+    let served = state.history.iter().rfind(|record| record.opened_at.is_some());
+    // On an earlier timeline this node's WAL may have diverged, and only the slots keep it out of the archive.
+    let Some(served) =
+        served.filter(|record| control.is_some_and(|control| control.newest_timeline() >= record.timeline))
+    else {
+        return Ok(Vec::new());
+    };
+    if !server
+        .instance
+        .archive_serves_standbys(served.holder == node.id())
+        .await?
+    {
+        return Ok(Vec::new());
+    }
+    let peers = node.peers(node.clock.now(), REPORT_MAX_AGE);
+    let absent = state
+        .data_members()
+        .filter(|(id, _)| *id != node.id() && peers.iter().all(|report| report.node != *id));
+    Ok(absent.map(|(id, _)| state.slot_name(id)).collect())
 }
 
 fn backlog(node: &Node, removable_before: Option<Lsn>) -> Backlog {

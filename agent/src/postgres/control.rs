@@ -21,7 +21,7 @@ const SETTINGS: [&str; 3] = [
     "client_min_messages=warning",
 ];
 /// How long the main session may fail to answer before the fallback session is used as well.
-const FALLBACK_AFTER: Duration = Duration::from_millis(300);
+pub(super) const FALLBACK_AFTER: Duration = Duration::from_millis(300);
 /// `CREATE DATABASE` waits five seconds for other sessions to leave its template, and checks every 100 ms.
 const TEMPLATE_USE: Duration = Duration::from_secs(2);
 const TEMPLATE_PAUSE: Duration = Duration::from_millis(250);
@@ -43,6 +43,8 @@ pub(super) struct Connected {
 pub(super) struct PersistentSession {
     /// `None` for the agent's usual database.
     database: Option<&'static str>,
+    /// Disconnects after each operation, even if the caller has timed out.
+    single_use: bool,
     connected: Arc<tokio::sync::Mutex<Option<Connected>>>,
     /// The postmaster to which the session is open; 0 during a login.
     open_to: Arc<AtomicI32>,
@@ -60,11 +62,16 @@ impl PersistentSession {
         let (this, instance) = (self.clone(), instance.clone());
         tokio::spawn(async move {
             let result = match this.connect(&instance, &mut slot).await {
-                Ok(_) if sender.is_closed() => return,
+                Ok(_) if sender.is_closed() => {
+                    if this.single_use {
+                        *slot = None;
+                    }
+                    return;
+                }
                 Ok(connected) => operation(connected).await,
                 Err(error) => Err(error),
             };
-            if matches!(result, Err(PgError::Connect { .. })) {
+            if this.single_use || matches!(result, Err(PgError::Connect { .. })) {
                 *slot = None;
             }
             drop(slot);
@@ -113,6 +120,11 @@ impl PersistentSession {
         }
     }
 
+    /// Whether the latest login was to this postmaster, and has succeeded.
+    pub(super) fn is_open_to(&self, postmaster: i32) -> bool {
+        self.open_to.load(Ordering::SeqCst) == postmaster
+    }
+
     /// Closes the session, unless it is in use.
     pub(super) fn close(&self) {
         if let Ok(mut slot) = self.connected.try_lock() {
@@ -129,6 +141,8 @@ pub(super) struct ControlSessions {
     fallback: PersistentSession,
     /// For the first commit of an epoch, which waits for standbys.
     pub first_commit: PersistentSession,
+    /// The same in the fallback database.
+    pub first_commit_fallback: PersistentSession,
     main_silent_since: Mutex<Option<Instant>>,
 }
 
@@ -141,6 +155,11 @@ impl Default for ControlSessions {
                 ..PersistentSession::default()
             },
             first_commit: PersistentSession::default(),
+            first_commit_fallback: PersistentSession {
+                database: Some(TEMPLATE),
+                single_use: true,
+                ..PersistentSession::default()
+            },
             main_silent_since: Mutex::default(),
         }
     }
@@ -155,7 +174,7 @@ impl ControlSessions {
 
     /// Whether the main session has completed its login to this postmaster.
     pub(super) fn is_open_to(&self, postmaster: i32) -> bool {
-        self.main.open_to.load(Ordering::SeqCst) == postmaster
+        self.main.is_open_to(postmaster)
     }
 
     /// On a primary: leaves the template database often enough for `CREATE DATABASE` to succeed.
@@ -171,6 +190,12 @@ impl ControlSessions {
             });
         }
     }
+}
+
+/// Whether a login or a statement timed out waiting for a lock.
+pub(super) fn is_lock_timeout(error: &PgError) -> bool {
+    matches!(error, PgError::Sql { why, .. } | PgError::Connect { why, .. }
+        if why.contains(SqlState::LOCK_NOT_AVAILABLE.code()))
 }
 
 impl Instance {
@@ -203,11 +228,7 @@ impl Instance {
         });
         let main = async {
             match main.await {
-                Err(PgError::Sql { why, .. } | PgError::Connect { why, .. })
-                    if why.contains(SqlState::LOCK_NOT_AVAILABLE.code()) =>
-                {
-                    None
-                }
+                Err(error) if is_lock_timeout(&error) => None,
                 answer => Some(answer),
             }
         };

@@ -1,5 +1,6 @@
 //! The first commit of an epoch, which proves that a new primary's commits reach its synchronous standbys.
 
+use super::control::{FALLBACK_AFTER, is_lock_timeout};
 use super::heartbeat::{self, NOW};
 use super::reload::current_flush;
 use super::session::{NO_TIMEOUT, Session};
@@ -25,8 +26,32 @@ impl Instance {
     /// canceled wait as a success with a warning, so the wait is never canceled, and any warning counts as failure.
     pub async fn write_epoch_row(&self, epoch: Epoch, deadline: Duration) -> Result<Lsn, PgError> {
         let session = &self.control().first_commit;
-        let committed = session.run(self, move |open| commit(&mut open.session, epoch).boxed());
-        let result = tokio::time::timeout(deadline, committed)
+        let usual = async {
+            match session
+                .run(self, move |open| {
+                    record_and_commit(&mut open.session, epoch).boxed()
+                })
+                .await
+            {
+                Err(error) if is_lock_timeout(&error) => self.commit_in_template().await,
+                result => result,
+            }
+        };
+        let fallback = async {
+            tokio::time::sleep(FALLBACK_AFTER).await;
+            // Another database is of no use to a commit that waits for a standby.
+            if self.process().pid().is_some_and(|pid| session.is_open_to(pid)) {
+                return None;
+            }
+            self.commit_in_template().await.ok()
+        };
+        let committed = async {
+            tokio::select! {
+                result = usual => result,
+                Some(lsn) = fallback => Ok(lsn),
+            }
+        };
+        let result = tokio::time::timeout(deadline, Box::pin(committed))
             .await
             .map_err(|_| PgError::Deadline {
                 doing: DOING,
@@ -36,13 +61,23 @@ impl Instance {
         session.close();
         result
     }
+
+    /// Avoids a catalog lock in the usual database. Creates no objects, which new databases would inherit.
+    async fn commit_in_template(&self) -> Result<Lsn, PgError> {
+        let session = &self.control().first_commit_fallback;
+        session.run(self, |open| commit(&mut open.session).boxed()).await
+    }
 }
 
-async fn commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, PgError> {
+async fn record_and_commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, PgError> {
     // Only restore drills read the sequences, so a lock or an event trigger must not keep clients waiting.
     if let Err(error) = record(session, epoch).await {
         tracing::warn!(%error, "could not record the epoch in the database");
     }
+    commit(session).await
+}
+
+async fn commit(session: &mut Session) -> Result<Lsn, PgError> {
     let begin = "BEGIN; SET LOCAL synchronous_commit = on; SELECT pg_logical_emit_message(true, 'pgctl', '')";
     session.execute(DOING, begin, NO_TIMEOUT).await?;
     session.take_warnings();

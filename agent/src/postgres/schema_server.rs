@@ -1,7 +1,7 @@
 //! What schema changes ask of this server: sessions, its schema as SQL, and an empty server of the same version.
 
 use super::session::{Session, said};
-use super::{Instance, PgError};
+use super::{Instance, PgError, while_program_works};
 use crate::ports::{SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
 use agent_core::units::Span;
 use futures::future::BoxFuture;
@@ -14,8 +14,8 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 pub const ROLLOUT_APPLICATION: &str = "pgctl-rollout";
 /// How the agent's own watching sessions are called.
 const WATCHER_APPLICATION: &str = "pgctl-agent";
-/// A schema that takes longer to be written is no schema.
-const DUMP_WITHIN: Duration = Duration::from_secs(120);
+/// How long `pg_dump` may wait for one response.
+const DUMP_STALL: Duration = Duration::from_secs(120);
 
 impl SqlSession for Session {
     fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>> {
@@ -109,12 +109,16 @@ impl SchemaServer for Instance {
                 ))
                 .env("LC_ALL", "C")
                 .env("PGAPPNAME", WATCHER_APPLICATION)
-                .stdin(Stdio::null());
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped());
             let mut command = tokio::process::Command::from(command);
-            let done = tokio::time::timeout(DUMP_WITHIN, command.kill_on_drop(true).output())
+            let failed = |error: std::io::Error| format!("could not run {}: {error}", path.display());
+            let child = command.kill_on_drop(true).spawn().map_err(failed)?;
+            let done = while_program_works(child.id(), DUMP_STALL, child.wait_with_output())
                 .await
-                .map_err(|_| format!("pg_dump did not finish within {}", Span(DUMP_WITHIN)))?
-                .map_err(|error| format!("could not start {}: {error}", path.display()))?;
+                .ok_or_else(|| format!("pg_dump made no progress for {}", Span(DUMP_STALL)))?
+                .map_err(failed)?;
             if !done.status.success() {
                 let said = String::from_utf8_lossy(&done.stderr);
                 return Err(format!("pg_dump failed ({}): {}", done.status, said.trim()));

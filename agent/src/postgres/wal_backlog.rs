@@ -52,7 +52,7 @@ impl Backlog {
         } else {
             self.own_timelines.contains(&timeline)
         };
-        // Without a primary the next fork is unknown, but it cannot precede WAL that the other members have.
+        // Without a primary the next fork is unknown, but it cannot precede WAL that the running members have.
         responsible
             && self
                 .history

@@ -1,6 +1,6 @@
 //! Removes archived WAL by the rules of a checkpoint, which a server on a full volume cannot complete.
 
-use super::owned_settings::same_value;
+use super::owned_settings::{RELOADS_RESTORE_COMMAND, same_value};
 use super::wal_backlog::{file_names, file_settings, segments};
 use super::{Instance, PgError, control_file, durable_file, wal_files};
 use agent_core::pg::{ControlFile, Lsn};
@@ -21,17 +21,50 @@ fn summary_end(name: &str) -> Option<Lsn> {
 }
 
 impl Instance {
-    /// The position before which neither recovery, `wal_keep_size`, a replication slot nor the WAL summarizer needs
-    /// WAL; `None` if that is unknown. `members` has the other members' control files by slot name, because a stopped
-    /// server's slots do not advance.
+    /// Whether standbys that are configured like this node can restore the segments that it has marked as archived.
+    /// Unless `archive_mode` is `always`, a standby marks segments without archiving them.
     ///
     /// # Errors
     /// The data directory is inaccessible.
-    pub async fn wal_horizon(&self, members: BTreeMap<String, ControlFile>) -> Result<Option<Lsn>, PgError> {
-        self.off_thread(move |this| this.read_wal_horizon(&members)).await
+    pub async fn archive_serves_standbys(&self, was_primary: bool) -> Result<bool, PgError> {
+        self.off_thread(move |this| {
+            if this.config().wal_commands.is_some() {
+                return Ok(this.major() >= RELOADS_RESTORE_COMMAND);
+            }
+            let archives = file_settings(this.data_dir())
+                .get("archive_mode")
+                .is_some_and(|mode| {
+                    mode.eq_ignore_ascii_case("always") || (was_primary && same_value("on", mode))
+                });
+            let restore = match this.last_conf() {
+                Some(conf) => this.said(&conf).remove("restore_command"),
+                None => this.last_operators().parameters.remove("restore_command"),
+            };
+            Ok(archives && restore.is_some_and(|command| !command.trim().is_empty()))
+        })
+        .await
     }
 
-    fn read_wal_horizon(&self, members: &BTreeMap<String, ControlFile>) -> Result<Option<Lsn>, PgError> {
+    /// The position before which neither recovery, `wal_keep_size`, a replication slot nor the WAL summarizer needs
+    /// WAL; `None` if that is unknown. `members` has the other members' control files by slot name, because a stopped
+    /// server's slots do not advance. The slots in `ignored` retain nothing.
+    ///
+    /// # Errors
+    /// The data directory is inaccessible.
+    pub async fn wal_horizon(
+        &self,
+        members: BTreeMap<String, ControlFile>,
+        ignored: Vec<String>,
+    ) -> Result<Option<Lsn>, PgError> {
+        self.off_thread(move |this| this.read_wal_horizon(&members, &ignored))
+            .await
+    }
+
+    fn read_wal_horizon(
+        &self,
+        members: &BTreeMap<String, ControlFile>,
+        ignored: &[String],
+    ) -> Result<Option<Lsn>, PgError> {
         let data_dir = self.data_dir();
         // Recovery then starts at the label's checkpoint, not at the control file's.
         let label = data_dir.join("backup_label");
@@ -72,7 +105,7 @@ impl Instance {
         let slots = data_dir.join("pg_replslot");
         for name in file_names(&slots)? {
             // The server discards a slot whose creation or removal was interrupted.
-            if name.ends_with(".tmp") {
+            if name.ends_with(".tmp") || ignored.contains(&name) {
                 continue;
             }
             let path = slots.join(&name).join("state");
@@ -98,10 +131,11 @@ impl Instance {
     pub async fn remove_archived_wal(
         &self,
         members: BTreeMap<String, ControlFile>,
+        ignored: Vec<String>,
     ) -> Result<usize, PgError> {
         self.off_thread(move |this| {
             let data_dir = this.data_dir();
-            let horizon = this.read_wal_horizon(&members)?;
+            let horizon = this.read_wal_horizon(&members, &ignored)?;
             let mut removed = 0;
             for segment in segments(data_dir, ".done", this.existing_control()?.segment_size)? {
                 if this.job().is_some() {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 /// No change of an empty schema takes so long.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
+/// For each MiB of the schema. No other session can hold a lock on the temporary server.
 const LOAD_WITHIN: Duration = Duration::from_secs(120);
 
 /// Traces steps one after the other, each on what those before it have made.
@@ -107,9 +108,10 @@ async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> R
         script.push_str(line);
         script.push('\n');
     }
-    let loaded = tokio::time::timeout(LOAD_WITHIN, session.rows(&script)).await;
+    let timeout = LOAD_WITHIN * u32::try_from(1 + (script.len() >> 20)).unwrap_or(u32::MAX);
+    let loaded = tokio::time::timeout(timeout, session.rows(&script)).await;
     loaded
-        .map_err(|_| format!("could not load the schema within {LOAD_WITHIN:?}"))?
+        .map_err(|_| format!("could not load the schema within {timeout:?}"))?
         .map(drop)
         .map_err(|error| {
             format!(

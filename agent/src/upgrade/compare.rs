@@ -87,8 +87,16 @@ async fn tables(from: &Primary, database: &Database) -> Result<Vec<String>, Stri
         .collect())
 }
 
-async fn table(from: &Primary, to: &Primary, database: &Database, table: &str) -> Result<Compared, String> {
-    let (from, to) = (from.open(&database.name).await?, to.open(&database.name).await?);
+async fn table(
+    publisher: &Primary,
+    subscriber: &Primary,
+    database: &Database,
+    table: &str,
+) -> Result<Compared, String> {
+    let (from, to) = (
+        publisher.open(&database.name).await?,
+        subscriber.open(&database.name).await?,
+    );
     for session in [&from, &to] {
         asked(session, ALIKE).await?;
     }
@@ -100,7 +108,8 @@ async fn table(from: &Primary, to: &Primary, database: &Database, table: &str) -
             tokio::time::sleep(BETWEEN).await;
         }
         turnover::pass_a_mark(&from, &to, database, Mark::Comparison, IN_STEP_WITHIN).await?;
-        let (here, there) = tokio::try_join!(buckets(&from, &sql), buckets(&to, &sql))?;
+        let (here, there) =
+            tokio::try_join!(buckets(publisher, &from, &sql), buckets(subscriber, &to, &sql))?;
         rows = here
             .values()
             .filter_map(|(count, _)| count.parse::<u64>().ok())
@@ -144,8 +153,8 @@ async fn question(session: &Session, table: &str) -> Result<String, String> {
     ))
 }
 
-async fn buckets(session: &Session, sql: &str) -> Result<Buckets, String> {
-    let rows = asked(session, sql).await?;
+async fn buckets(server: &Primary, session: &Session, sql: &str) -> Result<Buckets, String> {
+    let rows = server.run_long(session, sql).await?;
     let read = |row: Vec<Option<String>>| {
         let [bucket, count, sum] = <[Option<String>; 3]>::try_from(row).ok()?;
         Some((bucket?, (count?, sum?)))

@@ -8,14 +8,18 @@ use crate::ports::{SqlRows, SqlSession};
 use crate::postgres::{Session, UPGRADE_ROLE, write_conninfo};
 use agent_core::cluster::{ClusterState, MemberKind, Upgrade};
 use agent_core::time::WallTime;
+use agent_core::units::Span;
 use futures::future::join_all;
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 
 /// How long anybody may take to take a connection.
 const CONNECT: Duration = Duration::from_secs(2);
+/// How long a statement may go without being seen to compute, read or write.
+const STALL: Duration = Duration::from_secs(1_800);
+const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 /// No query of an upgrade's is written to the server's log: a subscription has a password in it.
 const OPTIONS: &str = "-c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=5000 -c default_transaction_read_only=off \
     -c synchronous_commit=on -c log_statement=none -c log_min_duration_statement=-1 -c log_min_error_statement=panic";
@@ -126,6 +130,36 @@ impl Primary {
             ("connect_timeout", "5"),
         ]);
         (conninfo, &self.password)
+    }
+
+    /// Runs a statement whose duration grows with the data, for as long as its backend works. `session` must come from
+    /// [`Primary::open`], which sets a lock timeout.
+    pub async fn run_long(&self, session: &Session, sql: &str) -> Result<SqlRows, String> {
+        let pid = session
+            .text("identify a backend", "SELECT pg_backend_pid()", STALL)
+            .await;
+        let pid = pid
+            .map_err(|error| error.to_string())?
+            .ok_or("the server reported no process ID")?;
+        let works = format!(
+            "SELECT 1 FROM pg_stat_activity WHERE {pid} IN (pid, leader_pid) \
+             AND (wait_event_type IS NULL OR wait_event_type = 'IO')"
+        );
+        let stalled = Box::pin(async {
+            let mut advanced = Instant::now();
+            while advanced.elapsed() < STALL {
+                tokio::time::sleep(SAMPLE_EVERY).await;
+                if let Ok(observer) = self.open("postgres").await
+                    && let Ok(Some(_)) = observer.text("check a backend", &works, SAMPLE_EVERY).await
+                {
+                    advanced = Instant::now();
+                }
+            }
+        });
+        tokio::select! {
+            rows = asked(session, sql) => rows,
+            () = stalled => Err(format!("a statement on {} made no progress for {}", self.address, Span(STALL))),
+        }
     }
 
     /// For a subscription, which finds the next primary by itself.

@@ -1,7 +1,7 @@
 //! Roles, databases and schemas, carried over by the new version's own programs.
 
 use super::primary::{Primary, asked};
-use crate::postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal};
+use crate::postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal, while_program_works};
 use agent_core::units::Span;
 use std::path::Path;
 use std::process::Stdio;
@@ -9,10 +9,8 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
 const WITHIN: Duration = Duration::from_secs(30);
-/// A schema that takes longer is none.
-const PROGRAM_WITHIN: Duration = Duration::from_secs(1_800);
-/// How long one extension may take to be updated; some write tables anew.
-const UPDATES: Duration = Duration::from_secs(1_800);
+/// How long a dump or a load may wait for one statement.
+const PROGRAM_STALL: Duration = Duration::from_secs(1_800);
 /// "It is there already", of roles, databases and other objects.
 const THERE_ALREADY: [&str; 3] = ["42710", "42P04", "42P06"];
 /// What belongs to the upgrade in each database of both sides.
@@ -228,7 +226,7 @@ impl Programs<'_> {
         let mut command = tokio::process::Command::from(command);
         let started = command.kill_on_drop(true).spawn();
         let mut child = started.map_err(|error| format!("could not start {}: {error}", path.display()))?;
-        let stdin = child.stdin.take();
+        let (pid, stdin) = (child.id(), child.stdin.take());
         let write = async {
             if let (Some(mut stdin), Some(text)) = (stdin, input) {
                 // One that stops early says why on standard error.
@@ -236,9 +234,9 @@ impl Programs<'_> {
             }
         };
         let ended = async { tokio::join!(write, child.wait_with_output()).1 };
-        let done = tokio::time::timeout(PROGRAM_WITHIN, ended)
+        let done = while_program_works(pid, PROGRAM_STALL, Box::pin(ended))
             .await
-            .map_err(|_| format!("{program} timed out after {}", Span(PROGRAM_WITHIN)))?
+            .ok_or_else(|| format!("{program} made no progress for {}", Span(PROGRAM_STALL)))?
             .map_err(|error| format!("{program}: {error}"))?;
         let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
         if !done.status.success() {
@@ -341,7 +339,7 @@ pub(super) async fn update_extensions(new: &Primary, databases: &[Database]) -> 
         let session = new.open(&database.name).await?;
         for name in asked(&session, outdated).await?.into_iter().flatten().flatten() {
             let update = format!("ALTER EXTENSION {name} UPDATE");
-            if let Err(error) = session.execute("update an extension", &update, UPDATES).await {
+            if let Err(error) = new.run_long(&session, &update).await {
                 left.push(format!("{name} in {}: {error}", database.name));
             }
         }

@@ -27,7 +27,7 @@ fn a_stopped_servers_wal_is_removed_only_when_archived_and_unneeded() {
         node.until_standby(|_| true).await;
         node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
         // More than wal_keep_size follows the slot's position.
-        for segment in 0..20 {
+        for segment in 0..22 {
             if segment == 2 {
                 node.pg.checkpoint().await.unwrap();
                 node.value("SELECT pg_create_physical_replication_slot('pgctl_n2', true)")
@@ -44,23 +44,58 @@ fn a_stopped_servers_wal_is_removed_only_when_archived_and_unneeded() {
             .unwrap();
         stop(&node).await;
 
-        assert_eq!(node.pg.wal_horizon(BTreeMap::new()).await.unwrap(), Some(slot));
+        assert_eq!(
+            node.pg.wal_horizon(BTreeMap::new(), Vec::new()).await.unwrap(),
+            Some(slot)
+        );
         let members = BTreeMap::from([("pgctl_n2".to_owned(), node.pg.control_file().unwrap().unwrap())]);
-        assert!(node.pg.wal_horizon(members).await.unwrap() > Some(slot));
+        assert!(node.pg.wal_horizon(members, Vec::new()).await.unwrap() > Some(slot));
         let backlog = Backlog {
             history: None,
             own_timelines: vec![TimelineId(2)],
             removable_before: Some(slot),
         };
         node.pg.archive_backlog(&backlog).await.unwrap_err();
-        assert_eq!(node.pg.remove_archived_wal(BTreeMap::new()).await.unwrap(), 0);
+        assert_eq!(
+            node.pg
+                .remove_archived_wal(BTreeMap::new(), Vec::new())
+                .await
+                .unwrap(),
+            0
+        );
 
         std::fs::create_dir(&archive).unwrap();
         std::fs::set_permissions(&archive, std::fs::Permissions::from_mode(0o777)).unwrap();
         node.pg.archive_backlog(&backlog).await.unwrap();
-        let removed = node.pg.remove_archived_wal(BTreeMap::new()).await.unwrap();
+        let removed = node
+            .pg
+            .remove_archived_wal(BTreeMap::new(), Vec::new())
+            .await
+            .unwrap();
         assert!(removed > 0);
         assert_eq!(removed, std::fs::read_dir(&archive).unwrap().count());
+
+        assert!(
+            !node.pg.archive_serves_standbys(true).await.unwrap(),
+            "no restore_command"
+        );
+        let dead = || vec!["pgctl_n2".to_owned()];
+        let removable_before = node.pg.wal_horizon(BTreeMap::new(), dead()).await.unwrap();
+        assert!(removable_before > Some(slot));
+        let unarchived = node.pg.remove_archived_wal(BTreeMap::new(), dead()).await;
+        assert_eq!(unarchived.unwrap(), 0);
+        let backlog = Backlog {
+            removable_before,
+            ..backlog
+        };
+        node.pg.archive_backlog(&backlog).await.unwrap();
+        assert!(
+            node.pg
+                .remove_archived_wal(BTreeMap::new(), dead())
+                .await
+                .unwrap()
+                > 0
+        );
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
     });

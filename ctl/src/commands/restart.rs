@@ -266,7 +266,7 @@ async fn follow(session: &Session, request: &str, mut left: Vec<String>) -> Resu
                 return Err(Failure::Refused {
                     id: "not-restarted".to_owned(),
                     message: ended.message,
-                    next: "Run \"pgctl explain\". Check \"pgctl config diff\" for settings that prevent the server from starting."
+                    next: "Run \"pgctl explain\" and \"pgctl events\". Check \"pgctl config diff\" for settings that prevent the server from starting."
                         .to_owned(),
                 });
             }

@@ -3,6 +3,7 @@
 use super::Frame;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
+use crate::recovery_wait::RecoveryWait;
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::span;
 use proto::control::{Cluster, DirectSiteRequest, Site};
@@ -162,7 +163,7 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
             verify_handover: true,
             ..request
         };
-        send(frame, &verify, VERIFY_TIMEOUT).await?;
+        send(frame, &verify, VERIFY_TIMEOUT, Some(&before.holder)).await?;
     }
     told(frame, &after, || {
         let site = after.site.as_ref().map(said).unwrap_or_default();
@@ -210,15 +211,29 @@ fn told(frame: &Frame, after: &Cluster, text: impl Fn() -> String) -> Result<(),
 }
 
 /// Sends the request, and repeats it for up to `timeout` while it is refused for a reason that may be transient.
-async fn send(frame: &Frame, request: &DirectSiteRequest, timeout: Duration) -> Result<(), Failure> {
+/// The timeout does not run while the node `awaited` is recovering.
+async fn send(
+    frame: &Frame,
+    request: &DirectSiteRequest,
+    timeout: Duration,
+    awaited: Option<&str>,
+) -> Result<(), Failure> {
     let asked = async |mut client: Client| client.direct_site(request.clone()).await;
     let begun = Instant::now();
+    let mut wait = RecoveryWait::new(timeout);
     while let Err(failure) = frame.session.call(Intent::Write, asked).await {
         let transient = matches!(&failure, Failure::Refused { id, .. } if TRANSIENT.contains(&id.as_str()));
-        if !transient || begun.elapsed() > timeout {
+        if transient
+            && let Some(name) = awaited
+            && let Ok(cluster) = frame.session.cluster().await
+            && let Some(member) = cluster.members.iter().find(|member| member.name == name)
+        {
+            wait.observe(member);
+        }
+        if !transient || wait.has_expired() {
             return Err(failure);
         }
-        tokio::time::sleep(LOOK.max(begun.elapsed() / 10)).await;
+        tokio::time::sleep(LOOK.max(begun.elapsed().min(timeout) / 10)).await;
     }
     Ok(())
 }
@@ -229,7 +244,7 @@ async fn direct(
     request: &DirectSiteRequest,
     done: impl Fn(&Cluster) -> bool,
 ) -> Result<Cluster, Failure> {
-    send(frame, request, SETTLE_TIMEOUT).await?;
+    send(frame, request, SETTLE_TIMEOUT, None).await?;
     let begun = Instant::now();
     let mut quiet = false;
     loop {

@@ -25,8 +25,6 @@ const IN_PLACE_LOOKS: u32 = 600;
 const REASON_LOOKS: u32 = 15;
 /// How long the agents may be unavailable after they have accepted a request.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the comparison of one table may take.
-const COMPARED: Duration = Duration::from_secs(6 * 3_600);
 /// For what makes an agent look into every database.
 const LONG: Duration = Duration::from_secs(120);
 
@@ -333,7 +331,7 @@ async fn direct(globals: &Globals, order: &str) -> Result<(), Failure> {
 
 /// One table after the other.
 async fn compare(globals: &Globals) -> Result<(), Failure> {
-    let session = globals.session()?.at_least(COMPARED);
+    let session = globals.session()?.at_least(crate::session::NO_TIMEOUT);
     let mut request = CompareRequest::default();
     let (mut all, mut differing) = (Vec::new(), 0);
     loop {

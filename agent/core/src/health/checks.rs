@@ -16,7 +16,7 @@ pub const PROBE_MAX_AGE: Duration = Duration::from_secs(3);
 /// `/primary` turns 503 this part of the lease before its end (one tenth): a client that is told yes still gets there.
 pub const LEASE_MARGIN_PART: u32 = 10;
 
-/// How long a standby stays eligible for readers without streaming, during a change of primary.
+/// How long a standby stays eligible for readers after it last streamed, during a change of primary or slow probes.
 const READER_GRACE: Duration = Duration::from_secs(30);
 
 type Check = Result<(), Reason>;
@@ -239,8 +239,34 @@ impl<'a> Facts<'a> {
         }
     }
 
+    /// Overload slows the status query on all standbys together, and rejecting them would leave readers no node. The
+    /// lag is unknown meanwhile.
+    fn tolerates_slow_standby(&self, query: &Query) -> bool {
+        let known = self.snapshot.last_known;
+        let last = if query.streaming && known.disconnected {
+            self.reader_grace()
+        } else {
+            known.streaming
+        };
+        matches!(self.fresh_server(), Ok(Server::Unresponsive { .. }))
+            && self.postmaster_runs()
+            && query.lag_bytes.is_none()
+            && last.is_some_and(|last| self.now.mono.since(last.at) <= READER_GRACE)
+    }
+
     fn replica(&self, query: &Query) -> Check {
+        if self.tolerates_slow_standby(query) {
+            return self.accepts_readers();
+        }
         let standby = self.standby()?;
+        self.accepts_readers()?;
+        if query.streaming {
+            self.streams_for_readers(standby)?;
+        }
+        self.near_enough(standby, query.lag_bytes, query.by_received)
+    }
+
+    fn accepts_readers(&self) -> Check {
         self.lets_clients_in()?;
         if self.snapshot.state.restores.running.is_some() {
             return Err(shut(
@@ -254,10 +280,7 @@ impl<'a> Facts<'a> {
                 "tag \"noloadbalance\" or \"delay\" excludes this node from read load balancing",
             ));
         }
-        if query.streaming {
-            self.streams_for_readers(standby)?;
-        }
-        self.near_enough(standby, query.lag_bytes, query.by_received)
+        Ok(())
     }
 
     fn sync(&self, query: &Query) -> Check {

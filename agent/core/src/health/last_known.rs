@@ -13,6 +13,8 @@ pub struct LastKnown {
     pub(super) read_only: bool,
     /// `None` unless the server is a standby that has streamed since it started.
     pub(super) streaming: Option<Streaming>,
+    /// The latest response came from a standby that was not streaming.
+    pub(super) disconnected: bool,
 }
 
 /// The latest probe that showed a streaming standby.
@@ -36,9 +38,14 @@ impl LastKnown {
             Server::Primary(primary) => LastKnown {
                 read_only: primary.read_only,
                 streaming: None,
+                disconnected: false,
             },
             Server::Standby(standby) => LastKnown {
                 read_only: false,
+                disconnected: !standby
+                    .receiver
+                    .as_ref()
+                    .is_some_and(|receiver| receiver.streaming),
                 streaming: match &standby.receiver {
                     Some(receiver) if receiver.streaming => Some(Streaming {
                         at: probe.at,

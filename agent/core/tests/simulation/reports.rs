@@ -48,11 +48,11 @@ impl World {
             applied: agent.applied as u64,
             prepared_for: agent.memory.checkpoint_for.clone(),
             preparation: None,
-            restarted: agent
-                .memory
-                .restarted_for
-                .clone()
-                .map(|order| Restarted { order, held: None }),
+            restarted: agent.memory.restarted_for.clone().map(|order| Restarted {
+                order,
+                held: None,
+                killed: false,
+            }),
             explain: Vec::new(),
             agent_version: String::new(),
             watchdog: None,

@@ -67,6 +67,7 @@ fn standbys_come_first_and_only_while_another_confirms_commits() {
     let restarted = Some(Restarted {
         order: request("order"),
         held: None,
+        killed: false,
     });
     told[2].restarted.clone_from(&restarted);
     assert_eq!(
@@ -117,6 +118,7 @@ fn settings_with_which_a_server_does_not_start_end_the_order() {
     told[1].restarted = Some(Restarted {
         order: request("order"),
         held: Some("the server does not start with huge_pages = on".to_owned()),
+        killed: false,
     });
     let Some(RestartAct::End { why }) = turn(&coordinator_view(N1, &state, told)) else {
         panic!("it goes on");
@@ -202,4 +204,32 @@ fn what_waits_for_a_restart_gets_it_at_its_time_and_once() {
         None,
         "not again before the next night"
     );
+}
+
+#[test]
+fn a_killed_server_fails_the_restart() {
+    let mut state = ordered(&[N2, N3], false, None);
+    act_on(&mut state, RestartAct::Begin { node: N2 });
+    let mut told = reports(&BOTH);
+    told[1].restarted = Some(Restarted {
+        order: request("order"),
+        held: None,
+        killed: true,
+    });
+    let act = turn(&coordinator_view(N1, &state, told));
+    assert!(matches!(act, Some(RestartAct::End { .. })), "{act:?}");
+}
+
+#[test]
+fn a_slow_restart_outlasts_its_time_window_unless_a_standby_is_lost() {
+    let mut state = ordered(&[N2, N3], false, Some(1_000_000));
+    act_on(&mut state, RestartAct::Begin { node: N2 });
+    act_on(&mut state, RestartAct::Done { node: N2 });
+    for streams in [true, false] {
+        let mut told = reports(&[(N3, 300)]);
+        told[1] = well(N2, 1, standby(at(2, 300), streams));
+        let mut view = coordinator_view(N1, &state, told);
+        view.wall = WallTime(2_000_000);
+        assert_eq!(matches!(turn(&view), Some(RestartAct::End { .. })), !streams);
+    }
 }

@@ -5,7 +5,8 @@ use crate::cli::Globals;
 use crate::commands::through;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
-use crate::session::Session;
+use crate::recovery_wait::RecoveryWait;
+use crate::session::{NO_TIMEOUT, Session};
 use crate::wall_time::utc;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
@@ -15,12 +16,10 @@ use std::time::{Duration, Instant};
 
 /// An order is committed, or refused, within this time.
 const ANSWER: Duration = Duration::from_secs(30);
-/// To find a transaction or a restore point all archived WAL may have to be read.
-const LOOK: Duration = Duration::from_secs(1800);
 const POLL: Duration = Duration::from_millis(500);
 /// For how long agents may be silent while it is watched how a restore goes on.
 const SILENCE: Duration = Duration::from_secs(60);
-/// For how long it is waited that the restored node serves.
+/// How long the cluster may reject writes while no node is recovering.
 const SERVES: Duration = Duration::from_secs(120);
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
@@ -216,7 +215,12 @@ async fn ask_one(
         tried: vec![format!("{} ({}): {error}", member.name, member.peer)],
     };
     let mut client = ArchiveClient::new(session.connect(&member.peer).await.map_err(unreachable)?);
-    let timeout = if request.target.is_some() { LOOK } else { ANSWER };
+    // Finding a target may read all archived WAL. Each read has its own timeout in the agent.
+    let timeout = if request.target.is_some() {
+        NO_TIMEOUT
+    } else {
+        ANSWER
+    };
     let answered = tokio::time::timeout(timeout, client.restore_cluster(request))
         .await
         .map_err(|_| unreachable(format!("request timed out after {} s", timeout.as_secs())))?;
@@ -251,20 +255,23 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
 
 /// Until the cluster takes writes again.
 async fn serve(globals: &Globals, session: &Session) -> Result<(), Failure> {
-    let begun = Instant::now();
+    let mut wait = RecoveryWait::new(SERVES);
     loop {
-        if let Ok(cluster) = session.cluster().await
-            && cluster.writable
-        {
-            return match globals.output {
-                Format::Json => output::json(&cluster),
-                Format::Table => output::line(format!(
-                    "{} is accepting writes on timeline {}",
-                    cluster.holder, cluster.timeline
-                )),
-            };
+        if let Ok(cluster) = session.cluster().await {
+            if cluster.writable {
+                return match globals.output {
+                    Format::Json => output::json(&cluster),
+                    Format::Table => output::line(format!(
+                        "{} is accepting writes on timeline {}",
+                        cluster.holder, cluster.timeline
+                    )),
+                };
+            }
+            for member in &cluster.members {
+                wait.observe(member);
+            }
         }
-        if begun.elapsed() > SERVES {
+        if wait.has_expired() {
             return Err(Failure::refused(
                 "not-writable",
                 "request was accepted, but the cluster is not accepting writes yet: run `pgctl explain` \

@@ -13,7 +13,11 @@ const INSERT: &str = "INSERT INTO goods VALUES (0)";
 
 /// Three nodes with 1,000 rows, on which replay waits for queries indefinitely. n1 is the primary.
 async fn cluster(lab: &Lab, name: &str) -> Result<Cluster> {
-    let builder = Cluster::builder(lab, name).timing("default");
+    cluster_with_timing(lab, name, "default").await
+}
+
+async fn cluster_with_timing(lab: &Lab, name: &str, timing: &str) -> Result<Cluster> {
+    let builder = Cluster::builder(lab, name).timing(timing);
     let mut cluster = builder.parameter("max_standby_streaming_delay", "-1").build()?;
     assert_eq!(with_goods(&mut cluster).await?.0, "n1");
     for node in cluster.nodes() {
@@ -72,10 +76,11 @@ async fn lock_catalog(cluster: &Cluster, catalog: &str) -> Result<(Client, Clien
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_catalog_lock_neither_stops_the_primary_nor_survives_a_power_failure() -> Result<()> {
     let lab = Lab::new()?;
-    let mut cluster = cluster(&lab, "catalog").await?;
+    // The lease must outlast an agent restart on a busy machine.
+    let mut cluster = cluster_with_timing(&lab, "catalog", "wan").await?;
     cluster.pgctl_ok(&["config", "set", "hang_after_ms=2s"]).await?;
     let before = epoch(&cluster).await?;
-    let (_locker, shop) = lock_catalog(&cluster, "pg_class, pg_attribute").await?;
+    let (locker, shop) = lock_catalog(&cluster, "pg_class, pg_attribute").await?;
     wait_explained(&cluster, "n1", &["server-works"], RECOVERY).await?;
     tokio::time::sleep(Duration::from_secs(6)).await;
     let waiting = shop
@@ -85,6 +90,19 @@ async fn a_catalog_lock_neither_stops_the_primary_nor_survives_a_power_failure()
     shop.batch_execute("CREATE DATABASE meanwhile").await?;
     assert_eq!(epoch(&cluster).await?, before);
     ensure!(cluster.node("n1").says("/primary").await);
+
+    cluster.node("n1").signal_agent(Signal::SIGKILL)?;
+    cluster.node_mut("n1").start().await?;
+    wait_until("the restarted agent accepts writers", RECOVERY, || async {
+        ensure!(cluster.node("n1").says("/primary").await);
+        Ok(())
+    })
+    .await?;
+    locker.batch_execute("LOCK pg_class").await?;
+    shop.batch_execute("CREATE DATABASE afterward").await?;
+    let created = session(cluster.node("n1"), "afterward", "").await?;
+    until_true(&created, "SELECT to_regnamespace('pgctl') IS NULL").await?;
+    assert_eq!(epoch(&cluster).await?, before);
 
     for name in cluster.names() {
         cluster.node_mut(&name).power_off()?;

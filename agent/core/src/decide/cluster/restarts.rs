@@ -88,7 +88,7 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
         return Some(match whose_turn(view, holder, order) {
             Ok(node) => act("restart-next", view, RestartAct::Begin { node }),
             // A time to come is no time at all if nothing could begin then.
-            Err(reason) if due > 0 && now > due + LATEST_MS => end(
+            Err(reason) if due > 0 && now > due + LATEST_MS && !is_between_nodes(view, holder) => end(
                 view,
                 format!("the scheduled time window has passed: {}", reason.found),
             ),
@@ -102,6 +102,11 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
     let name = view.name(node);
     let last = view.state.last_switchover.as_ref();
     let given_up = last.is_some_and(|last| last.request == order.switchover() && !last.succeeded);
+    let is_back = if node == holder {
+        serves(view, holder)
+    } else {
+        streams(view, node)
+    };
     Some(match restarted {
         Some(restarted) if restarted.held.is_some() => {
             let held = restarted.held.clone().unwrap_or_default();
@@ -110,8 +115,14 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
                 format!("node \"{name}\" is running with its previous settings: {held}"),
             )
         }
-        Some(_) if node == holder && serves(view, holder) => done(view, node),
-        Some(_) if node != holder && streams(view, node) => done(view, node),
+        Some(restarted) if is_back && restarted.killed => end(
+            view,
+            format!(
+                "could not restart node \"{name}\" cleanly: its shutdown stalled, so the server was \
+                 killed and has recovered"
+            ),
+        ),
+        Some(_) if is_back => done(view, node),
         None if node == holder && !order.in_place => hand_over(view, order),
         None if node == holder && given_up => end(view, format!("node \"{name}\" was not restarted")),
         _ => Next::Wait(Reason::shut(
@@ -120,6 +131,23 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
             "Wait for the node to return to service. Run \"pgctl explain\" to see what blocks it.",
         )),
     })
+}
+
+/// Whether the restart has begun and every standby streams again. One slow shutdown can outlast the time window, and
+/// the next node must then still wait for the synchronous set to settle.
+fn is_between_nodes(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+    let begun = view
+        .state
+        .events
+        .iter()
+        .rev()
+        .take_while(|event| event.kind != "restart-ordered")
+        .any(|event| event.kind == "server-restarts");
+    begun
+        && view
+            .state
+            .data_members()
+            .all(|(node, _)| node == holder || streams(view, node))
 }
 
 fn act(rule: &'static str, view: &CoordinatorView<'_>, act: RestartAct) -> Next {

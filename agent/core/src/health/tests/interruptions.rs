@@ -83,3 +83,29 @@ fn a_restarted_standby_has_no_grace_period() {
     let down = next(&following(), Server::Down, NOW);
     status(READERS, &next(&down, disconnected(), NOW), 503);
 }
+
+#[test]
+fn a_slow_standby_takes_readers_for_a_bounded_time() {
+    let mut node = following();
+    for (seconds, expected) in [(1, 200), (30, 200), (31, 503)] {
+        let now = later(Duration::from_secs(seconds));
+        node = next(&node, unresponsive(), now);
+        let mut reports = view();
+        reports.reports.get_mut(&N1).expect("a report").0 = now.mono;
+        node.view = Arc::new(reports);
+        for path in ["/replica", "/replica?replication_state=streaming"] {
+            assert_eq!(ask(path, &node, now).0, expected, "{path} {seconds}");
+        }
+        assert_eq!(ask(READERS, &node, now).0, 503);
+        assert_eq!(ask("/sync", &node, now).0, 503);
+    }
+}
+
+#[test]
+fn neither_a_stopped_standby_nor_a_slow_primary_passes_as_a_replica() {
+    let mut node = next(&following(), unresponsive(), NOW);
+    let probe = node.probe.as_mut().expect("a probe");
+    Arc::make_mut(&mut probe.pg).vitals.postmaster.silent_ms = 60_000;
+    status("/replica", &node, 503);
+    status("/replica", &next(&serving(), unresponsive(), NOW), 503);
+}
