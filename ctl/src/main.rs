@@ -13,8 +13,8 @@ mod output;
 mod pg_tools;
 mod proof;
 mod quantity;
-#[cfg(test)]
 mod recovery_wait;
+#[cfg(test)]
 mod reference;
 mod repositories;
 mod server;

@@ -11,6 +11,10 @@ pub(crate) fn first_in(state_dir: &Path) -> Option<String> {
     ["raft.snapshot", "raft.log"].into_iter().find_map(|name| {
         let bytes = fs::read(state_dir.join(name)).ok()?;
         let text = String::from_utf8_lossy(&bytes);
-        Some(text[text.find(FAILOVER)?..].chars().take(200).collect())
+        let mut records = text
+            .match_indices(FAILOVER)
+            .map(|(at, _)| text[at..].chars().take(200).collect::<String>());
+        // An aborted restore resumes service this way, after a shutdown that the test requested.
+        records.find(|record| !record.contains("was shut down cleanly"))
     })
 }

@@ -186,6 +186,10 @@ impl Host {
         let output = File::options().create(true).append(true).open(log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
         let mut command = self.enter(user, self.lifetime)?;
+        // With root's home directory, libpq fails on its unreadable client certificate path.
+        if let Some(account) = nix::unistd::User::from_uid(user.uid)? {
+            command.env("HOME", account.dir);
+        }
         command
             .arg(program)
             .args(args)

@@ -179,7 +179,13 @@ fn verified_but_for_settings(rescue: &Rescue) -> Result<String> {
         Err(error) => format!("{error:#}"),
     };
     let wrong = said.lines().filter(|line| line.contains("error:"));
-    let meant = ["postgresql.auto.conf", "pgctl.pass", "standby.signal"];
+    let meant = [
+        "postgresql.auto.conf",
+        "pgctl.conf",
+        "pgctl-recovery/",
+        "pgctl.pass",
+        "standby.signal",
+    ];
     let unexpected: Vec<&str> = wrong
         .filter(|line| !meant.iter().any(|name| line.contains(name)))
         .collect();

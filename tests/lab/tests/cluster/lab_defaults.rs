@@ -32,3 +32,29 @@ async fn a_default_cluster_is_secured_and_fails_its_test_on_a_failover() -> Resu
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clean_start_and_stop_log_no_warning() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = lab::Cluster::builder(&lab, "quiet").build()?;
+    crate::scene::in_sync(&mut cluster).await?;
+    for name in cluster.names() {
+        cluster.node(&name).signal_agent(Signal::SIGTERM)?;
+        lab::wait_until("the agent exits", lab::DEADLINE, || async {
+            ensure!(cluster.node(&name).agent_pid().is_none());
+            Ok(())
+        })
+        .await?;
+        crate::scene::in_sync(&mut cluster).await?;
+    }
+    for node in cluster.nodes() {
+        let log = std::fs::read_to_string(node.log_path())?;
+        ensure!(log.contains(" INFO "), "{log}");
+        // A kernel without nf_tables deserves its warning.
+        let unexpected = |line: &&str| {
+            (line.contains(" WARN ") || line.contains(" ERROR ")) && !line.contains("kernel lease")
+        };
+        assert_eq!(log.lines().filter(unexpected).collect::<Vec<_>>(), [""; 0]);
+    }
+    Ok(())
+}

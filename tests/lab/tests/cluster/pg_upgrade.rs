@@ -144,7 +144,7 @@ async fn an_agent_that_dies_at_work_costs_a_moment(scene: &mut Scene, olds: &[So
         tokio::time::timeout(Duration::from_secs(10), scene.cluster.pgctl(&order)),
         killing
     );
-    killed?;
+    killed.with_context(|| logs(scene))?;
     scene.cluster.node_mut(&primary).start().await?;
     scene
         .writer

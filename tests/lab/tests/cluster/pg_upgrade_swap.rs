@@ -58,6 +58,8 @@ async fn where_moving_files_fails_a_standby_serves_the_old_version() -> Result<(
     );
 
     std::fs::remove_file(&fails)?;
+    // The checks run again on the new primary.
+    until_phase(&scene, "ready").await?;
     led(&scene, "cutover", "switched")
         .await
         .with_context(|| logs(&scene))?;

@@ -75,6 +75,9 @@ async fn the_old_cluster_fails_over_while_the_new_one_is_built_and_while_it_wait
     the_primary_falls(&mut scene).await?;
     until_phase(&scene, "ready").await?;
     the_primary_falls(&mut scene).await?;
+    // The checks run again on the new primary.
+    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    until_phase(&scene, "ready").await?;
 
     led(&scene, "cutover", "switched").await?;
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;

@@ -162,7 +162,11 @@ async fn a_node_that_lost_its_data_is_restored_from_a_backup() -> Result<()> {
     scene.cluster.node_mut(&lost).start().await?;
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
     let told = events(&scene.cluster, "restored-from-backup").await?;
-    ensure!(told.len() == 1 && told[0].starts_with(&lost), "{told:?}");
+    ensure!(
+        told.len() == 1 && told[0].starts_with(&lost),
+        "{told:?}\n{}",
+        scene.cluster.node(&lost).log_tail(30)
+    );
     // Without a repository that can be read it is another standby's turn.
     scene.cluster.node_mut(&lost).power_off()?;
     fs::remove_dir_all(scene.cluster.node(&lost).data_dir()?)?;
