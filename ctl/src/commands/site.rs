@@ -104,7 +104,7 @@ pub fn said(site: &Site) -> String {
         .map(|age| format!(", newest commit {} old", span(age)));
     let lead = match (site.lead.as_str(), site.streams) {
         ("", _) => "no node is streaming from the source yet".to_owned(),
-        (lead, true) => format!("{lead} is streaming from the source{}", age.unwrap_or_default()),
+        (lead, true) => format!("{lead} receives from the source{}", age.unwrap_or_default()),
         (lead, false) => format!(
             "{lead} is NOT STREAMING from the source{}",
             age.unwrap_or_default()

@@ -398,7 +398,7 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
     };
     page.gauge(
         "pgctl_receives_from_site",
-        "1 if this node is streaming from the source cluster.",
+        "1 if this node receives from the source cluster.",
         truth(facts.leads_site().is_ok_and(receives)),
     );
     page.gauge(
