@@ -1,7 +1,7 @@
 //! The connection string of another cluster that this one is to follow, and what of it can be used.
 
 use agent_core::cluster::OtherSite;
-use conninfo::Options;
+use pg_client::conninfo::Options;
 use std::collections::BTreeMap;
 
 /// What goes on to the server's own connections as it is.

@@ -6,8 +6,8 @@ mod tests;
 
 use crate::failure::Failure;
 use attempt::{Denied, addresses, attempt, is_wanted};
-use conninfo::{Environment, Host, InForce, Options, Place, hosts, in_force};
-use pg_tls::TlsOptions;
+use pg_client::conninfo::{Environment, Host, InForce, Options, Place, hosts, in_force};
+use pg_client::tls::TlsOptions;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::fs::PermissionsExt;
@@ -33,11 +33,11 @@ impl Server {
     /// # Errors
     /// libpq would refuse it, or it asks for what cannot be done here.
     pub fn of(string: &str) -> Result<Server, Failure> {
-        let refused = |error: conninfo::ConninfoError| Failure::usage(error.to_string());
+        let refused = |error: pg_client::conninfo::ConninfoError| Failure::usage(error.to_string());
         let environment = Environment::of_this_process();
         let given = Options::of_pairs([("dbname", string)]).map_err(refused)?;
         let options = in_force(&given, &environment).map_err(refused)?;
-        conninfo::check(&options).map_err(refused)?;
+        pg_client::conninfo::check(&options).map_err(refused)?;
         if let Some(name) = beyond_us(&options) {
             return Err(Failure::usage(format!(
                 "connection option \"{name}\" is not supported; remove it from the connection string and the PG* environment variables, or use psql"
@@ -142,7 +142,7 @@ impl Server {
     }
 
     fn value(&self, name: &str) -> Option<&str> {
-        conninfo::value(&self.options, name)
+        pg_client::conninfo::value(&self.options, name)
     }
 
     fn config(&self, host: &Host, dbname: Option<&str>) -> Config {
@@ -168,7 +168,7 @@ impl Server {
             );
             return None;
         }
-        conninfo::password(
+        pg_client::conninfo::password(
             &fs::read_to_string(&file).ok()?,
             &host.name,
             host.port,
@@ -180,8 +180,8 @@ impl Server {
 
 /// How long one host may take: `connect_timeout`, or `unless_told`.
 pub fn patience(options: &[InForce], unless_told: Duration) -> Duration {
-    let seconds =
-        conninfo::value(options, "connect_timeout").and_then(|text| text.trim().parse::<i64>().ok());
+    let seconds = pg_client::conninfo::value(options, "connect_timeout")
+        .and_then(|text| text.trim().parse::<i64>().ok());
     match seconds {
         None => unless_told,
         Some(seconds) if seconds > 0 => Duration::from_secs(seconds.unsigned_abs()),
@@ -191,7 +191,7 @@ pub fn patience(options: &[InForce], unless_told: Duration) -> Duration {
 
 /// An option that is in force and cannot be followed here: ignored, it would not protect whoever relies on it.
 fn beyond_us(options: &[InForce]) -> Option<&'static str> {
-    let set = |name| conninfo::value(options, name);
+    let set = |name| pg_client::conninfo::value(options, name);
     let is = |name, beyond: &[&str]| set(name).is_some_and(|value| beyond.contains(&value));
     let refused = [
         ("require_auth", set("require_auth").is_some()),

@@ -177,7 +177,7 @@ async fn with_a_certificate_the_port_speaks_tls_and_goes_on_without() {
     let stream = tokio::net::TcpStream::connect(rig.server.address())
         .await
         .expect("open");
-    let tls = pg_tls::Tls::verifying(&own).expect("an authority");
+    let tls = pg_client::tls::Tls::verifying(&own).expect("an authority");
     let mut stream = tls.begin("localhost", stream).await.expect("it is who it says");
     stream.write_all(request).await.expect("taken");
     let mut answer = Vec::new();

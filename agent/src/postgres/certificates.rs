@@ -6,7 +6,7 @@ use super::owned_settings::Owned;
 use super::session::Session;
 use super::{Credentials, Instance, InstanceConfig, PgError, durable_file};
 use agent_core::view::Upstream;
-use pg_tls::Tls;
+use pg_client::tls::Tls;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};

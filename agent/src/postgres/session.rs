@@ -1,7 +1,7 @@
 //! SQL sessions whose every step has a deadline on our side: a hung server must cost an answer, never the agent.
 
 use super::{Instance, PgError};
-use pg_tls::Tls;
+use pg_client::tls::Tls;
 use std::future::Future;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};

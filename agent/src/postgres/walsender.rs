@@ -3,7 +3,7 @@
 
 use agent_core::pg::{Lsn, TimelineId};
 use bytes::BytesMut;
-use pg_tls::Tls;
+use pg_client::tls::Tls;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
 use postgres_protocol::message::frontend;
 use std::io;

@@ -3,7 +3,7 @@
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::server::patience;
-use conninfo::{Environment, Host, InForce, Options, Place, hosts, in_force};
+use pg_client::conninfo::{Environment, Host, InForce, Options, Place, hosts, in_force};
 use serde::Serialize;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -72,16 +72,16 @@ pub async fn run(format: Format, args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::from(code))
 }
 
-fn options(string: &str) -> Result<(Vec<InForce>, Vec<Host>), conninfo::ConninfoError> {
+fn options(string: &str) -> Result<(Vec<InForce>, Vec<Host>), pg_client::conninfo::ConninfoError> {
     let options = in_force(&Options::parse(string)?, &Environment::of_this_process())?;
-    conninfo::check(&options)?;
+    pg_client::conninfo::check(&options)?;
     let hosts = hosts(&options)?;
     Ok((options, hosts))
 }
 
 /// One that takes connections is enough; else the last one's answer counts.
 async fn ask(options: &[InForce], hosts: &[Host]) -> Answer {
-    let value = |name: &str| conninfo::value(options, name);
+    let value = |name: &str| pg_client::conninfo::value(options, name);
     let user = value("user").unwrap_or("postgres");
     let hello = hello(user, value("dbname").unwrap_or(user));
     let patience = patience(options, PATIENCE);

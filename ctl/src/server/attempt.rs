@@ -1,9 +1,9 @@
 //! One attempt at one address of a server, as libpq makes it, and what it means for those that come after.
 
 use super::cause;
-use conninfo::{Host, InForce, Place, value};
 use nix::unistd::{Uid, User};
-use pg_tls::{Tls, TlsOptions};
+use pg_client::conninfo::{Host, InForce, Place, value};
+use pg_client::tls::{Tls, TlsOptions};
 use socket2::{SockRef, TcpKeepalive};
 use std::io;
 use std::net::SocketAddr;

@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use conninfo::{Environment, Options, Origin, in_force};
+use pg_client::conninfo::{Environment, Options, Origin, in_force};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ pub(super) fn parse(format: Format, string: &str) -> Result<(), Failure> {
 }
 
 pub(super) fn explain(format: Format, string: &str) -> Result<(), Failure> {
-    let refused = |error: conninfo::ConninfoError| Failure::usage(error.to_string());
+    let refused = |error: pg_client::conninfo::ConninfoError| Failure::usage(error.to_string());
     let options = Options::parse(string).map_err(refused)?;
     let in_force = in_force(&options, &Environment::of_this_process()).map_err(refused)?;
     let options = in_force.into_iter().map(|option| Explanation {

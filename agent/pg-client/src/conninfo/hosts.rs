@@ -1,7 +1,7 @@
 //! The hosts of a connection, in their order.
 
-use crate::defaults::InForce;
-use crate::error::ConninfoError;
+use crate::conninfo::defaults::InForce;
+use crate::conninfo::error::ConninfoError;
 use std::path::{Path, PathBuf};
 
 /// Where a server may be.
@@ -109,7 +109,7 @@ fn port(text: &str) -> Result<u16, ConninfoError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Environment, Options, in_force};
+    use crate::conninfo::{Environment, Options, in_force};
 
     fn of(text: &str) -> Result<Vec<Host>, ConninfoError> {
         let nowhere = Environment::of([], "ann", Path::new("/nowhere"));

@@ -1,9 +1,9 @@
 //! Connection service files (34.17 of the manual).
 
-use crate::defaults::Environment;
-use crate::error::ConninfoError;
-use crate::keywords::{Keyword, keyword};
-use crate::words::is_blank;
+use crate::conninfo::defaults::Environment;
+use crate::conninfo::error::ConninfoError;
+use crate::conninfo::keywords::{Keyword, keyword};
+use crate::conninfo::words::is_blank;
 use std::fs;
 use std::path::{Path, PathBuf};
 

@@ -1,7 +1,7 @@
 //! What a connection string says of TLS, and where libpq looks for the files that it does not name.
 
-use crate::connector::{Own, Terms};
-use crate::{Demand, Tls};
+use crate::tls::connector::{Own, Terms};
+use crate::tls::{Demand, Tls};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};

@@ -1,7 +1,7 @@
 //! What libpq makes sure of before it looks for a host: values that are one of a few, and those that do not go together.
 
-use crate::defaults::InForce;
-use crate::error::ConninfoError;
+use crate::conninfo::defaults::InForce;
+use crate::conninfo::error::ConninfoError;
 
 /// The options that take one of a few words.
 const CHOICES: [(&str, &[&str]); 7] = [

@@ -1,6 +1,6 @@
 //! Lists of revoked certificates, against a server that shows its own.
 
-use crate::TlsOptions;
+use crate::tls::TlsOptions;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, IsCa, Issuer, KeyIdMethod, KeyPair,
     KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,

@@ -1,7 +1,7 @@
 //! The same string, read here and by the real libpq through its C interface: the same options, or refused by both.
 #![expect(unsafe_code, reason = "libpq is asked by its C interface")]
 
-use conninfo::{ConninfoError, Environment, Options, check, in_force};
+use pg_client::conninfo::{ConninfoError, Environment, Options, check, in_force};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -234,7 +234,7 @@ fn every_keyword_of_the_newest_libpq_is_known() {
         (libpq.free)(rows);
     }
     for (name, variable, default) in names {
-        let known = conninfo::keyword(&name).unwrap_or_else(|| panic!("{name} is not known"));
+        let known = pg_client::conninfo::keyword(&name).unwrap_or_else(|| panic!("{name} is not known"));
         assert_eq!(known.variable, variable.as_deref(), "{name}");
         // Without GSSAPI it is another one.
         if name != "gssencmode" {

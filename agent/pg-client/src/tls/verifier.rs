@@ -1,6 +1,6 @@
 //! Whether a server's certificate will do.
 
-use crate::Demand;
+use crate::tls::Demand;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};

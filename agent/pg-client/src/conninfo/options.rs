@@ -1,6 +1,6 @@
-use crate::error::ConninfoError;
-use crate::keywords::{KEYWORDS, Keyword, keyword};
-use crate::{uri, words};
+use crate::conninfo::error::ConninfoError;
+use crate::conninfo::keywords::{KEYWORDS, Keyword, keyword};
+use crate::conninfo::{uri, words};
 use std::collections::BTreeMap;
 
 /// What a connection string sets, and nothing else.

@@ -1,7 +1,7 @@
 //! `keyword = value` with blanks between them.
 
-use crate::error::ConninfoError;
-use crate::options::Options;
+use crate::conninfo::error::ConninfoError;
+use crate::conninfo::options::Options;
 use std::iter::Peekable;
 use std::str::Chars;
 

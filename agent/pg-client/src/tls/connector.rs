@@ -1,7 +1,7 @@
 //! The client library's side of it.
 
-use crate::verifier::Verifier;
-use crate::{Demand, TlsError, binding};
+use crate::tls::verifier::Verifier;
+use crate::tls::{Demand, TlsError, binding};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};

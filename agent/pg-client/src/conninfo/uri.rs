@@ -1,7 +1,7 @@
 //! `postgresql://[user[:password]@][host][:port][,...][/dbname][?name=value&...]`
 
-use crate::error::ConninfoError;
-use crate::options::Options;
+use crate::conninfo::error::ConninfoError;
+use crate::conninfo::options::Options;
 
 /// What follows the scheme; `None` if the text is no URI.
 pub(crate) fn without_scheme(text: &str) -> Option<&str> {

@@ -1,9 +1,9 @@
 //! What holds beside a connection string: its service, the environment, what is built in, in this order.
 
-use crate::error::ConninfoError;
-use crate::keywords::{KEYWORDS, Keyword};
-use crate::options::Options;
-use crate::service;
+use crate::conninfo::error::ConninfoError;
+use crate::conninfo::keywords::{KEYWORDS, Keyword};
+use crate::conninfo::options::Options;
+use crate::conninfo::service;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

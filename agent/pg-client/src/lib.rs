@@ -1,0 +1,4 @@
+//! The PostgreSQL client of pgctl.
+
+pub mod conninfo;
+pub mod tls;
