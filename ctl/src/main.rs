@@ -19,7 +19,6 @@ mod reference;
 mod repositories;
 mod server;
 mod session;
-mod sql_text;
 mod wall_time;
 
 use clap::Parser;

@@ -35,8 +35,7 @@ pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
 
 /// For the shell, and for the server, which takes `%` for the beginning of its own.
 fn quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    format!("'{}'", text.replace('\'', r"'\''").replace('%', "%%"))
+    pg_quote::wal_command_word(&path.to_string_lossy())
 }
 
 #[cfg(test)]

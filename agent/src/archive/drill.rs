@@ -433,11 +433,7 @@ fn configure(scratch: &Scratch, plan: &Plan, order: &RecoveryOrder) -> Result<()
         .collect();
     for (name, value) in settings(scratch, plan, restore) {
         // Writing into a String cannot fail.
-        let _ = writeln!(
-            text,
-            "{name} = '{}'",
-            value.replace('\\', r"\\").replace('\'', "''")
-        );
+        let _ = writeln!(text, "{name} = {}", pg_quote::setting(&value));
     }
     write("postgresql.auto.conf", text.as_bytes())?;
     write("recovery.signal", b"")

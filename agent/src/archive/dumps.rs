@@ -247,7 +247,7 @@ pub(super) fn client(archive: &Archive, program: &str) -> Command {
 
 /// A database by its name, whatever is in that.
 pub(super) fn conninfo(database: &str) -> String {
-    format!("dbname='{}'", database.replace('\\', r"\\").replace('\'', r"\'"))
+    format!("dbname={}", pg_quote::conninfo_value(database))
 }
 
 pub(super) fn now_ms() -> i64 {
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_databases_name_is_taken_as_it_is() {
-        assert_eq!(conninfo("shop"), "dbname='shop'");
+        assert_eq!(conninfo("shop"), "dbname=shop");
         assert_eq!(conninfo(r"it's host=x \"), r"dbname='it\'s host=x \\'");
     }
 }

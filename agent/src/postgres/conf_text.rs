@@ -1,5 +1,6 @@
 //! The grammar of PostgreSQL's own text files: settings, connection strings, SQL literals.
 
+pub use pg_quote::{identifier as quote_name, literal as sql_literal, setting as quote_setting};
 use std::collections::BTreeMap;
 
 /// The settings in a file of the form of `postgresql.conf`: name (in lower case) to value, the last line winning as it
@@ -70,43 +71,11 @@ fn escaped(rest: &mut std::str::Chars<'_>) -> Option<char> {
     })
 }
 
-/// A value as it must stand in `postgresql.conf`, where a line break would end it.
-pub fn quote_setting(value: &str) -> String {
-    let escaped = value
-        .replace('\\', "\\\\")
-        .replace('\'', "''")
-        .replace('\n', "\\n")
-        .replace('\r', "\\r");
-    format!("'{escaped}'")
-}
-
-/// A string as it must stand in SQL, whatever `standard_conforming_strings` says.
-pub fn sql_literal(value: &str) -> String {
-    let doubled = value.replace('\'', "''");
-    if doubled.contains('\\') {
-        format!("E'{}'", doubled.replace('\\', "\\\\"))
-    } else {
-        format!("'{doubled}'")
-    }
-}
-
-/// A name as it must stand in SQL and in `pg_hba.conf`, where quotes also take its special meaning from a keyword.
-pub fn quote_name(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
 /// A libpq connection string of these keywords.
 pub fn write_conninfo(pairs: &[(&str, &str)]) -> String {
     let written: Vec<String> = pairs
         .iter()
-        .map(|(key, value)| {
-            let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/' | ':');
-            if !value.is_empty() && value.chars().all(plain) {
-                format!("{key}={value}")
-            } else {
-                format!("{key}='{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
-            }
-        })
+        .map(|(key, value)| format!("{key}={}", pg_quote::conninfo_value(value)))
         .collect();
     written.join(" ")
 }

@@ -45,17 +45,23 @@ impl Instance {
         let copy = successor.copy();
         self.has_no_newer_tablespace(&copy)?;
         let config = self.config();
-        let (sockets, port) = (config.socket_dir.display(), config.port);
+        let port = config.port;
+        let upstream = super::write_conninfo(&[
+            ("host", &config.socket_dir.to_string_lossy()),
+            ("port", &port.to_string()),
+            ("user", &config.superuser),
+            ("application_name", "pgctl-upgrade"),
+        ]);
         // It runs beside the primary, for a moment, with nobody but the agent.
         let settings = format!(
-            "listen_addresses = ''\nunix_socket_directories = '{}'\nunix_socket_permissions = 0700\nport = {port}\n\
+            "listen_addresses = ''\nunix_socket_directories = {}\nunix_socket_permissions = 0700\nport = {port}\n\
              shared_buffers = '128MB'\nhuge_pages = off\nlogging_collector = off\nssl = off\narchive_mode = off\n\
              synchronous_standby_names = ''\nrestore_command = ''\nprimary_slot_name = '{}'\n\
-             primary_conninfo = 'host={sockets} port={port} user={} application_name=pgctl-upgrade'\n\
+             primary_conninfo = {}\n\
              recovery_target_lsn = '{end}'\nrecovery_target_inclusive = off\nrecovery_target_action = promote\n",
-            copy.display(),
+            pg_quote::setting(&copy.to_string_lossy()),
             slot(),
-            config.superuser,
+            pg_quote::setting(&upstream),
         );
         durable_file::replace(
             &copy.join("postgresql.auto.conf"),

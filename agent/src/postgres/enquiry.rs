@@ -233,7 +233,7 @@ fn expanded(command: &str, file: &str, path: &str) -> String {
             (_, false) => line.push(c),
             _ => match rest.next() {
                 Some('f') => line.push_str(file),
-                Some('p') => line.push_str(&format!("'{}'", path.replace('\'', r"'\''"))),
+                Some('p') => line.push_str(&pg_quote::shell_word(path)),
                 Some('%') => line.push('%'),
                 other => line.extend(std::iter::once('%').chain(other)),
             },

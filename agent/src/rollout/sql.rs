@@ -1,6 +1,7 @@
 //! A session, with the questions that are asked of it.
 
 use crate::ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
+pub(super) use pg_quote::{identifier as name, literal};
 use std::time::Duration;
 
 /// How long a small question may take. Whoever does not answer within it is hung, or a lock is in the way where none should be.
@@ -70,21 +71,6 @@ pub(super) fn first(rows: SqlRows) -> Option<String> {
 /// The value of a column, empty for NULL.
 pub(super) fn field(row: &[Option<String>], column: usize) -> &str {
     row.get(column).and_then(Option::as_deref).unwrap_or_default()
-}
-
-/// A text as SQL.
-pub(super) fn literal(value: &str) -> String {
-    let doubled = value.replace('\'', "''");
-    if doubled.contains('\\') {
-        format!("E'{}'", doubled.replace('\\', "\\\\"))
-    } else {
-        format!("'{doubled}'")
-    }
-}
-
-/// A name as SQL.
-pub(super) fn name(text: &str) -> String {
-    format!("\"{}\"", text.replace('"', "\"\""))
 }
 
 /// The OID of a relation that a script names, as SQL: by the session's search path, else in `public`, which scripts and plans

@@ -9,6 +9,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use clap::{Subcommand, ValueEnum};
 use drivers::Driver;
+use pg_quote::conninfo_value as quoted;
 use proto::control::Cluster;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -205,17 +206,6 @@ fn keywords(hosts: &[(String, String)], args: &Wanted) -> String {
         ));
     }
     words.join(" ")
-}
-
-fn quoted(value: &str) -> String {
-    if !value.is_empty()
-        && value
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | ',' | ':'))
-    {
-        return value.to_owned();
-    }
-    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 
 fn uri(hosts: &[(String, String)], args: &Wanted) -> String {

@@ -3,9 +3,9 @@
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::server::{Server, cause};
-use crate::sql_text::name;
 use crate::wall_time::lasting;
 use clap::ValueEnum;
+use pg_quote::identifier as name;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 use tokio_postgres::Client;

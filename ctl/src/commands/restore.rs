@@ -252,7 +252,7 @@ fn shell_word(path: &Path) -> String {
     {
         text
     } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
+        pg_quote::shell_word(&text)
     }
 }
 

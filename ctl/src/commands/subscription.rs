@@ -3,8 +3,8 @@
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 use crate::server::{Server, rows};
-use crate::sql_text::{literal, name};
 use clap::Subcommand;
+use pg_quote::{identifier as name, literal};
 use serde::Serialize;
 use tokio_postgres::Client;
 

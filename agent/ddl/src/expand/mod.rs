@@ -37,6 +37,7 @@ pub use survey::{Permits, Survey, survey};
 
 use crate::model::quote;
 use crate::plan::{Class, Step};
+pub(crate) use pg_quote::literal;
 use serde::{Deserialize, Serialize};
 
 /// What stands beside the tables while two versions are open. It is kept in the database.
@@ -196,16 +197,6 @@ impl Expansion {
     #[must_use]
     pub(crate) fn marker(&self, which: &str) -> String {
         format!("{}.pgctl_{which}_use", self.schema())
-    }
-}
-
-/// A text as SQL.
-pub(crate) fn literal(text: &str) -> String {
-    let doubled = text.replace('\'', "''");
-    if doubled.contains('\\') {
-        format!("E'{}'", doubled.replace('\\', "\\\\"))
-    } else {
-        format!("'{doubled}'")
     }
 }
 

@@ -185,10 +185,13 @@ fn partitions_as_planned(table: &Table) -> String {
     format!(
         "DO $pgctl$ BEGIN IF ARRAY(SELECT relid::pg_catalog.oid FROM pg_catalog.pg_partition_tree({}) WHERE level > 0 ORDER BY 1) <> \
          ARRAY(SELECT pg_catalog.to_regclass(it)::pg_catalog.oid FROM pg_catalog.unnest(ARRAY[{}]::text[]) it ORDER BY 1) THEN RAISE \
-         EXCEPTION 'the partitions of {} have changed since planning; run `pgctl ddl abort --undo` and expand again'; END IF; END $pgctl$",
+         EXCEPTION {}; END IF; END $pgctl$",
         literal(&name),
         planned.join(", "),
-        name.replace('\'', "''").replace('%', "%%")
+        literal(&format!(
+            "the partitions of {} have changed since planning; run `pgctl ddl abort --undo` and expand again",
+            name.replace('%', "%%")
+        ))
     )
 }
 
@@ -332,9 +335,12 @@ fn verify(table: &Table) -> Step {
         .collect();
     patient(format!(
         "DO $pgctl$ DECLARE wrong bigint; BEGIN SELECT count(*) INTO wrong FROM {name} AS it WHERE {}; IF wrong > 0 THEN RAISE \
-         EXCEPTION '% rows of {} have a new column value that differs from the converted old value; check that the conversion is deterministic', wrong; END IF; END $pgctl$",
+         EXCEPTION {}, wrong; END IF; END $pgctl$",
         differ.join(" OR "),
-        name.replace('\'', "''").replace('%', "%%")
+        literal(&format!(
+            "% rows of {} have a new column value that differs from the converted old value; check that the conversion is deterministic",
+            name.replace('%', "%%")
+        ))
     ))
 }
 

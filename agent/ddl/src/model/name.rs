@@ -128,7 +128,7 @@ pub fn quote(name: &str) -> String {
     if plain {
         name.to_owned()
     } else {
-        format!("\"{}\"", name.replace('"', "\"\""))
+        pg_quote::identifier(name)
     }
 }
 

@@ -35,7 +35,7 @@ impl Judge<'_> {
         let mut steps = Vec::new();
         if column.ty.is_serial() || column.generated == Some(Generated::Identity) {
             let sequence = table.beside(self.catalog.free_name(table, &column.name, "seq", &self.names));
-            let next = format!("nextval('{}')", sequence.to_string().replace('\'', "''"));
+            let next = format!("nextval({})", pg_quote::literal(&sequence.to_string()));
             steps.push(format!("CREATE SEQUENCE {sequence} AS {ty};"));
             steps.push(self.alter(table, &[add]));
             steps.push(format!("ALTER SEQUENCE {sequence} OWNED BY {table}.{name};"));

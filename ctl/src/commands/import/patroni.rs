@@ -303,7 +303,7 @@ fn bootstrap(shared: &mut Value) -> String {
 
 /// PostgreSQL's settings of all nodes, as commands for the running cluster.
 fn settings(shared: &mut Value) -> Option<String> {
-    let shell = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
+    let shell = pg_quote::shell_word;
     let mut words: Vec<String> = take_table(shared, "postgresql.parameters")
         .into_iter()
         .filter(|(name, _)| !is_the_agents(name))

@@ -121,11 +121,7 @@ fn settings(into: &Path, args: &Args, plan: &Plan, restore_command: &str) -> Str
     let mut text = String::from("\n# Written by pgctl restore.\n");
     for (name, value) in all {
         // Writing into a String cannot fail.
-        let _ = writeln!(
-            text,
-            "{name} = '{}'",
-            value.replace('\\', r"\\").replace('\'', "''")
-        );
+        let _ = writeln!(text, "{name} = {}", pg_quote::setting(&value));
     }
     text
 }
@@ -140,10 +136,7 @@ fn restore_command(into: &Path, args: &Args, account: Option<&Account>) -> Resul
             .canonicalize()
             .map_err(|error| error.to_string())?,
     };
-    let quoted = |path: &Path| {
-        let text = path.display().to_string();
-        format!("'{}'", text.replace('\'', r"'\''").replace('%', "%%"))
-    };
+    let quoted = |path: &Path| pg_quote::wal_command_word(&path.to_string_lossy());
     let mut words = vec![
         quoted(&own),
         "wal get --order".to_owned(),

@@ -113,7 +113,7 @@ fn database_of(table: &str) -> Option<(String, &str)> {
 
 /// A name that is no connection string, whatever is in it.
 fn quoted(database: &str) -> String {
-    format!("dbname='{}'", database.replace('\\', r"\\").replace('\'', r"\'"))
+    format!("dbname={}", pg_quote::conninfo_value(database))
 }
 
 fn load(scratch: &Scratch, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {

@@ -1,7 +1,7 @@
 //! The file of `pgctl role apply`, and what has to be true of a server for it: each condition with the statement that makes it so.
 
 use crate::failure::Failure;
-use crate::sql_text::{literal, name};
+use pg_quote::{identifier as name, literal};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
