@@ -20,6 +20,7 @@
 //! | [`decide`] | what the cluster should commit next; what a node's PostgreSQL should do next |
 //! | [`rollout`] | what to do next for a schema change that is carried out step by step |
 //! | [`health`] | answers to the HTTP endpoints |
+//! | [`redact`] | the type of passwords, and redaction of text that can embed secrets |
 //! | [`reason`] | the words in which the core explains itself |
 #![forbid(unsafe_code)]
 
@@ -32,6 +33,7 @@ pub mod lease;
 pub mod not_streaming;
 pub mod pg;
 pub mod reason;
+pub mod redact;
 pub mod rollout;
 pub mod sabotage;
 pub mod schedule;

@@ -393,7 +393,7 @@ impl RolloutStep {
     /// Its first words, on one line, at most 100 characters.
     #[must_use]
     pub fn title(&self) -> String {
-        let text = self.sql.join("; ");
+        let text = crate::redact::sql(&self.sql.join("; "));
         let mut words = String::new();
         for word in text.split_whitespace() {
             if !words.is_empty() {

@@ -1,6 +1,7 @@
 //! PostgreSQL's own settings, as far as they belong to the cluster: the same on every node, below what a node's file says.
 
 use super::{Settings, SettingsError};
+use crate::redact;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ const HBA: &str = "postgres.hba";
 const IDENT: &str = "postgres.ident";
 
 /// What an operator sets of PostgreSQL for all nodes at once.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServerSettings {
     /// Lines of `postgresql.conf`, by name in lower case.
@@ -23,6 +24,16 @@ pub struct ServerSettings {
     pub hba: Vec<String>,
     /// Lines of `pg_ident.conf`.
     pub ident: Vec<String>,
+}
+
+impl std::fmt::Debug for ServerSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut map = f.debug_map();
+        for (key, value) in self.named() {
+            map.entry(&key, &redact::setting(&key, &value));
+        }
+        map.finish()
+    }
 }
 
 impl ServerSettings {
@@ -122,7 +133,7 @@ impl std::fmt::Display for SettingChange {
         let shown = |value: &Option<String>| match value {
             None => "not set".to_owned(),
             Some(value) if value.is_empty() => "empty".to_owned(),
-            Some(value) => value.replace('\n', " | "),
+            Some(value) => redact::setting(&self.key, value).replace('\n', " | "),
         };
         write!(
             f,

@@ -232,7 +232,9 @@ pub(super) fn history(snapshot: &HealthSnapshot) -> Value {
 
 /// The cluster's settings.
 pub(super) fn settings(snapshot: &HealthSnapshot) -> Value {
-    serde_json::to_value(&snapshot.state.settings).unwrap_or(Value::Null)
+    let mut settings = serde_json::to_value(&snapshot.state.settings).unwrap_or(Value::Null);
+    crate::redact::json(&mut settings);
+    settings
 }
 
 fn role(witness: bool, pg: Option<&PgObservation>) -> &'static str {

@@ -1,0 +1,211 @@
+//! Keeps secrets out of output.
+//!
+//! A password that pgctl manages is a [`Secret`]. Text that a user wrote can embed secrets, and has one function here
+//! for each kind: [`setting`], [`sql`], [`arguments`], [`json`], [`record`], and [`text`] for anything else. If the end
+//! of a secret is unclear, they hide the rest of the text.
+
+mod scan;
+mod schema;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+pub use scan::is_secret_name;
+pub use schema::schema_dump;
+pub use settings::{RedactedSettings, UnknownSecret};
+
+use crate::cluster::SETTING_KEYS;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Replaces a secret in output.
+pub const MASK: &str = "<redacted>";
+
+/// A password. It has no `Display`, and `Debug` hides it. Serialization keeps it, for the Raft log.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Secret(String);
+
+impl Secret {
+    /// The cleartext, for authentication only.
+    #[must_use]
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for Secret {
+    fn from(cleartext: String) -> Secret {
+        Secret(cleartext)
+    }
+}
+
+impl From<&str> for Secret {
+    fn from(cleartext: &str) -> Secret {
+        Secret(cleartext.to_owned())
+    }
+}
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(MASK)
+    }
+}
+
+/// Any text, without `password=...` and similar options, `PASSWORD '...'`, and passwords in URIs.
+#[must_use]
+pub fn text(input: &str) -> String {
+    scan::replace(input, scan::text(input), MASK)
+}
+
+/// The value of a cluster setting or a PostgreSQL parameter.
+#[must_use]
+pub fn setting(name: &str, value: &str) -> String {
+    scan::replace(value, scan::setting(name, value), MASK)
+}
+
+/// SQL for display. If it mentions a secret, it ends at its first string constant.
+#[must_use]
+pub fn sql(input: &str) -> String {
+    scan::replace(input, scan::sql(input), MASK)
+}
+
+/// The arguments of a program. Any of them can be a secret, so only the leading flags and paths remain.
+#[must_use]
+pub fn arguments(words: &[String]) -> Vec<String> {
+    let public = scan::public_arguments(words.iter().map(String::as_str));
+    let mut shown = words[..public].to_vec();
+    shown.resize(words.len(), MASK.to_owned());
+    shown
+}
+
+/// The output of a program, which may repeat its `arguments`. Short arguments remain: they also occur by chance.
+#[must_use]
+pub fn program_output(output: &str, arguments: &[String]) -> String {
+    let public = scan::public_arguments(arguments.iter().map(String::as_str));
+    let values = arguments[public..].iter().map(|word| match word.split_once('=') {
+        Some((flag, value)) if flag.starts_with('-') => value,
+        _ => word.as_str(),
+    });
+    let values = values.filter(|value| value.len() >= 6);
+    text(&values.fold(output.to_owned(), |output, value| output.replace(value, MASK)))
+}
+
+/// An error message without anything that it quotes.
+#[must_use]
+pub fn quoted(message: &str) -> String {
+    // PostgreSQL does not quote the rest of a `pg_hba.conf` password that contains a space.
+    if let Some((before, _)) = message.split_once("name=value format: ") {
+        return format!("{before}name=value format: {MASK}");
+    }
+    match message.split_once('"') {
+        Some((before, rest)) => {
+            let after = rest.rsplit_once('"').map_or("", |(_, after)| after);
+            format!("{before}\"{MASK}\"{after}")
+        }
+        None => message.to_owned(),
+    }
+}
+
+/// PostgreSQL's `message` about a setting's value, of which it may quote any fragment.
+#[must_use]
+pub fn setting_error(name: &str, value: &str, message: &str) -> String {
+    if scan::setting(name, value).is_empty() || message.starts_with("unrecognized configuration parameter") {
+        return text(message);
+    }
+    quoted(message)
+}
+
+/// A line of `postgresql.conf` or `pg_hba.conf`, and PostgreSQL's message about it.
+#[must_use]
+pub fn rejected_line(line: &str, message: &str) -> (String, String) {
+    let name = line.split([' ', '\t', '=']).next().unwrap_or_default();
+    let value = line[name.len()..].trim_start_matches([' ', '\t', '=']);
+    let shown = format!("{}{}", &line[..line.len() - value.len()], setting(name, value));
+    // The message about a continued line can quote the next one.
+    match line.ends_with('\\') {
+        true => (shown, quoted(message)),
+        false => (shown, setting_error(name, value, message)),
+    }
+}
+
+/// An excerpt of PostgreSQL's log, which repeats statements, shell commands and changed parameters.
+#[must_use]
+pub fn server_log(log: &str) -> String {
+    let redact = |line: &str| {
+        for label in ["STATEMENT:  ", "statement: ", "command was: ", "\" changed to "] {
+            if let Some((before, _)) = line.split_once(label) {
+                return format!("{}{label}{MASK}", text(before));
+            }
+        }
+        let parameter = line
+            .split_once("parameter \"")
+            .and_then(|(_, rest)| rest.split_once("\": "));
+        match parameter {
+            Some((name, value)) => setting_error(name, value, line),
+            None if line.contains("command \"") || line.contains("name=value format") => quoted(line),
+            None => text(line),
+        }
+    };
+    log.lines().map(redact).collect::<Vec<_>>().join("\n")
+}
+
+/// A stored event or audit record. Released versions wrote `KEY: OLD -> NEW; ...` in cleartext.
+#[must_use]
+pub fn record(input: &str) -> String {
+    let mut output = String::new();
+    let (mut key, mut start, mut at) = (None, 0, 0);
+    for word in input.split_inclusive(' ') {
+        let name = word.strip_suffix(": ").filter(|name| {
+            name.starts_with("postgres.") || SETTING_KEYS.iter().any(|known| known.name == *name)
+        });
+        if name.is_some() {
+            let before = &input[start..at];
+            let finished = match key {
+                None => Some(text(before)),
+                Some(key) => before.strip_suffix("; ").map(|values| change(key, values) + "; "),
+            };
+            if let Some(finished) = finished {
+                output.push_str(&finished);
+                output.push_str(word);
+                (key, start) = (name, at + word.len());
+            }
+        }
+        at += word.len();
+    }
+    let rest = &input[start..];
+    output.push_str(&key.map_or_else(|| text(rest), |key| change(key, rest)));
+    output
+}
+
+fn change(key: &str, values: &str) -> String {
+    let side = |value: &str| match value {
+        "not set" | "empty" => value.to_owned(),
+        _ => setting(key, value),
+    };
+    match values.split_once(" -> ") {
+        Some((old, new)) if !new.contains(" -> ") => format!("{} -> {}", side(old), side(new)),
+        _ => side(values),
+    }
+}
+
+/// Redacts each string of a serialized request or command according to its field's name. An object with `key` and
+/// `value` is a setting.
+pub fn json(value: &mut Value) {
+    json_field("", value);
+}
+
+fn json_field(name: &str, value: &mut Value) {
+    match value {
+        Value::String(string) => *string = setting(name, string),
+        Value::Array(items) => items.iter_mut().for_each(|item| json_field(name, item)),
+        Value::Object(fields) => {
+            let key = fields.get("key").and_then(Value::as_str).map(str::to_owned);
+            for (field, inner) in fields {
+                let key = key.as_deref().filter(|_| field == "value");
+                json_field(key.unwrap_or(field.as_str()), inner);
+            }
+        }
+        _ => {}
+    }
+}

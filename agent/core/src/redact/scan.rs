@@ -1,0 +1,212 @@
+//! Finds the byte ranges of secrets. Ranges are in order and do not overlap.
+
+use std::ops::Range;
+
+type Spans = Vec<Range<usize>>;
+
+/// The start of every placeholder, with or without a reference to a settings version.
+pub(super) const PLACEHOLDER: &str = "<redacted";
+
+/// Whether an option, parameter or field with this name holds a secret.
+#[must_use]
+pub fn is_secret_name(name: &str) -> bool {
+    const ANYWHERE: [&str; 7] = [
+        "passw",
+        "passphrase",
+        "secret",
+        "token",
+        "credential",
+        "apikey",
+        "authorization",
+    ];
+    const WORDS: [&str; 11] = [
+        "pass", "pw", "pwd", "key", "keys", "salt", "pepper", "jwt", "sig", "cookie", "webhook",
+    ];
+    const PUBLIC_ENDINGS: [&str; 5] = ["file", "_path", "_dir", "_length", "password_encryption"];
+    let name = name.to_ascii_lowercase();
+    if name == "key" || name == "sslkey" || PUBLIC_ENDINGS.iter().any(|ending| name.ends_with(ending)) {
+        return false;
+    }
+    ANYWHERE.iter().any(|part| name.contains(part))
+        || name.split(['_', '.', '-']).any(|word| WORDS.contains(&word))
+        || (name.contains('.') && name.ends_with("key"))
+}
+
+fn is_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-')
+}
+
+/// The length of the placeholder at the start of `input`.
+pub(super) fn placeholder_len(input: &str) -> Option<usize> {
+    let rest = input.strip_prefix(PLACEHOLDER)?;
+    let rest = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':' || c == '.');
+    Some(input.len() - rest.strip_prefix('>')?.len())
+}
+
+pub(super) fn replace(input: &str, spans: Spans, mask: &str) -> String {
+    let (mut output, mut at) = (String::new(), 0);
+    for span in spans {
+        if placeholder_len(&input[span.start..]) != Some(span.len()) {
+            output.push_str(&input[at..span.start]);
+            output.push_str(mask);
+            at = span.end;
+        }
+    }
+    output + &input[at..]
+}
+
+fn rest_from(start: usize, input: &str) -> Spans {
+    (start < input.len())
+        .then_some(start..input.len())
+        .into_iter()
+        .collect()
+}
+
+pub(super) fn setting(name: &str, value: &str) -> Spans {
+    let name = name.to_ascii_lowercase();
+    if matches!(value, "on" | "off" | "true" | "false") {
+        Spans::new()
+    } else if is_secret_name(&name) {
+        rest_from(0, value)
+    } else if name.ends_with("_command") {
+        command(value)
+    } else if matches!(name.as_str(), "sql" | "undo") || name.ends_with("_sql") {
+        sql(value)
+    } else {
+        text(value)
+    }
+}
+
+pub(super) fn sql(input: &str) -> Spans {
+    let lower = input.to_ascii_lowercase();
+    let sensitive = ["://", "crypt", "user mapping"]
+        .iter()
+        .any(|part| lower.contains(part))
+        || lower.split(|c| !is_name_char(c)).any(is_secret_name);
+    match input.find(['\'', '$']) {
+        Some(start) if sensitive => rest_from(start, input),
+        _ => Spans::new(),
+    }
+}
+
+fn is_plain(word: &str) -> bool {
+    word.chars().all(|c| is_name_char(c) || "/%!&|;<>".contains(c))
+}
+
+/// How many leading arguments are flags, paths or shell operators.
+pub(super) fn public_arguments<'a>(words: impl Iterator<Item = &'a str>) -> usize {
+    let mut count = 0;
+    for word in words {
+        let harmless = word.len() <= 2 || word.starts_with(['/', '%']) || word.starts_with("--");
+        if !harmless || !is_plain(word) {
+            break;
+        }
+        count += 1;
+        if word.eq_ignore_ascii_case("-p") || (word.starts_with('-') && is_secret_name(word)) {
+            break;
+        }
+    }
+    count
+}
+
+fn command(input: &str) -> Spans {
+    let mut words = input.split(' ');
+    let public = match words.next() {
+        Some(program) if is_plain(program) => 1 + public_arguments(words),
+        _ => 0,
+    };
+    rest_from(
+        input.split(' ').take(public).map(|word| word.len() + 1).sum(),
+        input,
+    )
+}
+
+pub(super) fn text(input: &str) -> Spans {
+    let (mut spans, mut at) = (Spans::new(), 0);
+    while let Some(skipped) = input[at..].find(is_name_char) {
+        let start = at + skipped;
+        let rest = input[start..].trim_start_matches(is_name_char);
+        at = input.len() - rest.len();
+        let name = &input[start..at];
+        let in_query = input[..start].ends_with(['?', '&']);
+        let found = if rest.starts_with("://") {
+            uri_password(rest)
+        } else if is_secret_name(name) || (in_query && matches!(name, "key" | "auth")) {
+            // `pg_hba.conf` also accepts quotes around a whole option.
+            let enclosed = input[..start].ends_with('"')
+                && rest.starts_with('=')
+                && placeholder_len(&rest[1..]).is_none();
+            if enclosed {
+                Some(1..rest.len())
+            } else {
+                assigned_value(rest)
+            }
+        } else {
+            None
+        };
+        if let Some(span) = found.filter(|span| !span.is_empty()) {
+            spans.push(at + span.start..at + span.end);
+            at += span.end;
+        }
+    }
+    spans
+}
+
+/// `rest` starts with `://`. The last `@` counts, because users forget to percent-encode passwords.
+fn uri_password(rest: &str) -> Option<Range<usize>> {
+    let uri = rest[3..].split("://").next()?.split(char::is_whitespace).next()?;
+    let colon = uri.find(':')?;
+    let at_sign = uri.rfind('@').filter(|at_sign| *at_sign > colon)?;
+    // In `host:5432/db?password=a@b`, the secret continues after the `@`.
+    let end = if uri[..at_sign].contains('?') {
+        uri.len()
+    } else {
+        at_sign
+    };
+    Some(3 + colon + 1..3 + end)
+}
+
+/// The value that follows a name: `= value`, SQL's `[TO] 'value'`, or JSON's `": "value"`.
+fn assigned_value(rest: &str) -> Option<Range<usize>> {
+    let after = rest.trim_start_matches(['\\', '"']).trim_start();
+    let value = if let Some(value) = after.strip_prefix('=') {
+        value.trim_start()
+    } else if let Some(value) = after.strip_prefix(':') {
+        Some(value.trim_start()).filter(|value| value.starts_with(['"', '\\']))?
+    } else {
+        let value = after
+            .strip_prefix("TO ")
+            .or(after.strip_prefix("to "))
+            .unwrap_or(after);
+        let is_constant = ["'", "$", "E'", "e'", "U&'"]
+            .iter()
+            .any(|open| value.starts_with(open));
+        (is_constant && !rest.starts_with("'s ")).then_some(value)?
+    };
+    let start = rest.len() - value.len();
+    Some(start..start + placeholder_len(value).unwrap_or_else(|| value_len(value)))
+}
+
+/// A value ends at unquoted whitespace that does not follow a comma. With nested quoting, its end is unknown.
+fn value_len(value: &str) -> usize {
+    if value.starts_with(['\\', '$']) || value.starts_with("''") {
+        return value.len();
+    }
+    let (mut quote, mut previous) = (None, ',');
+    let mut chars = value.char_indices();
+    while let Some((at, c)) = chars.next() {
+        match (quote, c) {
+            (_, '\\') => {
+                chars.next();
+            }
+            (Some(open), _) if open == c => quote = None,
+            (None, '"' | '\'') if previous == ',' || previous == c => quote = Some(c),
+            (None, '"' | '\'') => break,
+            (None, _) if c.is_ascii_whitespace() && previous == ',' => continue,
+            (None, _) if c.is_ascii_whitespace() => return at,
+            _ => {}
+        }
+        previous = c;
+    }
+    value.len()
+}

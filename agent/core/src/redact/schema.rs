@@ -1,0 +1,55 @@
+//! Redaction of `pg_dump --schema-only` output.
+
+use super::MASK;
+
+/// Statements whose options hold credentials for other servers.
+const STATEMENTS: [&str; 4] = [
+    "CREATE USER MAPPING ",
+    "CREATE SERVER ",
+    "CREATE SUBSCRIPTION ",
+    "CREATE FOREIGN ",
+];
+
+/// Hides the options of foreign objects and the connection strings of subscriptions. The result is valid SQL.
+/// Defaults, views and functions remain exact, because rollout plans copy them.
+#[must_use]
+pub fn schema_dump(dump: &str) -> String {
+    let mut output = String::with_capacity(dump.len());
+    let (mut rest, mut foreign, mut hiding) = (dump, false, false);
+    while !rest.is_empty() {
+        foreign |= STATEMENTS.iter().any(|start| rest.starts_with(start));
+        let (token, after) = rest.split_at(token_len(rest).unwrap_or(rest.len()));
+        match token {
+            ";" => (foreign, hiding) = (false, false),
+            "OPTIONS" | "CONNECTION" => hiding = foreign,
+            _ => {}
+        }
+        if !hiding || !token.starts_with('\'') {
+            output.push_str(token);
+        } else if !after.starts_with('\'') {
+            // A constant with doubled quotes is several tokens.
+            output.extend(["'", MASK, "'"]);
+        }
+        rest = after;
+    }
+    output
+}
+
+/// `None` if the token is unterminated. `pg_dump` doubles quotes and never escapes them with a backslash.
+fn token_len(rest: &str) -> Option<usize> {
+    let enclosed = |mark: &str| rest[mark.len()..].find(mark).map(|inner| inner + 2 * mark.len());
+    let ends_word = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+    match rest.chars().next()? {
+        '\'' | '"' => enclosed(&rest[..1]),
+        '-' if rest.starts_with("--") => rest.find('\n'),
+        '$' => {
+            let end = 1 + rest[1..].find(ends_word)?;
+            match rest[end..].starts_with('$') {
+                true => enclosed(&rest[..=end]),
+                false => Some(end),
+            }
+        }
+        c if ends_word(c) => Some(c.len_utf8()),
+        _ => rest.find(ends_word),
+    }
+}

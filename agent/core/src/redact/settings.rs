@@ -1,0 +1,161 @@
+//! Cluster settings with placeholders for their secrets, and the reverse.
+//!
+//! `<redacted:7.2>` refers to entry 2 of the same setting in version 7, the oldest retained version with that entry.
+//! A placeholder is not derived from the secret, but differs after a rotation. Clients can therefore compare, edit and
+//! roll back settings without reading secrets.
+
+use super::MASK;
+use super::scan::{self, PLACEHOLDER};
+use crate::cluster::{ClusterState, Settings};
+use std::collections::BTreeMap;
+
+const HBA: &str = "postgres.hba";
+
+/// A placeholder that matches no stored secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cannot keep the redacted secret in setting \"{key}\": the text around it does not identify one stored value; \
+     specify the secret in place of the placeholder"
+)]
+pub struct UnknownSecret {
+    pub key: String,
+}
+
+/// Converts between stored settings and the form that clients see.
+pub struct RedactedSettings {
+    /// Oldest first; the last one is in effect.
+    versions: Vec<(u64, BTreeMap<String, String>)>,
+}
+
+impl RedactedSettings {
+    #[must_use]
+    pub fn of(state: &ClusterState) -> RedactedSettings {
+        let past = state.past_settings.iter().map(|past| &past.settings);
+        RedactedSettings::new(past.chain([&state.settings]))
+    }
+
+    pub(super) fn new<'a>(versions: impl IntoIterator<Item = &'a Settings>) -> RedactedSettings {
+        let versions = versions
+            .into_iter()
+            .map(|settings| (settings.version, settings.named()));
+        RedactedSettings {
+            versions: versions.collect(),
+        }
+    }
+
+    /// Each retained entry of a setting, with its version and number.
+    fn stored(&self, key: &str) -> Vec<(u64, usize, &str)> {
+        let mut stored = Vec::new();
+        for (version, values) in &self.versions {
+            if let Some(value) = values.get(key) {
+                stored.extend(
+                    entries(key, value)
+                        .into_iter()
+                        .zip(1..)
+                        .map(|(entry, number)| (*version, number, entry)),
+                );
+            }
+        }
+        stored
+    }
+
+    /// The `value` that setting `key` has in `version`, for clients.
+    #[must_use]
+    pub fn show(&self, version: u64, key: &str, value: &str) -> String {
+        let stored = self.stored(key);
+        let shown = entries(key, value).into_iter().zip(1..).map(|(entry, number)| {
+            let spans = scan::setting(key, entry);
+            if spans.is_empty() {
+                return entry.to_owned();
+            }
+            let first = stored.iter().find(|(_, _, known)| *known == entry);
+            let (version, number) = first.map_or((version, number), |first| (first.0, first.1));
+            scan::replace(entry, spans, &placeholder(version, number))
+        });
+        shown.collect::<Vec<_>>().join("\n")
+    }
+
+    /// Replaces the placeholders in `settings` with the secrets that they refer to.
+    ///
+    /// # Errors
+    /// A placeholder is ambiguous, or is in a place that could disclose its secret.
+    pub fn restore(&self, settings: &mut Settings) -> Result<(), UnknownSecret> {
+        for (key, value) in settings.named() {
+            if !value.contains(PLACEHOLDER) {
+                continue;
+            }
+            let unknown = || UnknownSecret { key: key.clone() };
+            let restored: Option<Vec<String>> = entries(&key, &value)
+                .into_iter()
+                .map(|entry| self.restore_entry(&key, entry))
+                .collect();
+            let restored = restored.ok_or_else(unknown)?.join("\n");
+            settings.assign(&key, &restored).map_err(|_| unknown())?;
+        }
+        Ok(())
+    }
+
+    fn restore_entry(&self, key: &str, entry: &str) -> Option<String> {
+        let found = entry.find(PLACEHOLDER).map(|start| &entry[start..]);
+        let Some(rest) = found else {
+            return Some(entry.to_owned());
+        };
+        let mask = &rest[..scan::placeholder_len(rest)?];
+        let edited = entry.replace(mask, MASK);
+        let mut stored = self.stored(key);
+        if let Some((_, _, source)) = stored
+            .iter()
+            .find(|(version, number, _)| placeholder(*version, *number) == mask)
+        {
+            return merge(key, &edited, source);
+        }
+        // The placeholder has no version, or one that is no longer retained: keep the current secret.
+        let current = self.versions.last()?.0;
+        stored.retain(|(version, _, _)| *version == current);
+        let unedited = |source: &str| super::setting(key, source) == edited;
+        if stored.iter().any(|(_, _, source)| unedited(source)) {
+            stored.retain(|(_, _, source)| unedited(source));
+        }
+        let mut candidates = stored
+            .iter()
+            .filter_map(|(_, _, source)| merge(key, &edited, source));
+        let first = candidates.next()?;
+        candidates.all(|other| other == first).then_some(first)
+    }
+}
+
+fn placeholder(version: u64, number: usize) -> String {
+    format!("{PLACEHOLDER}:{version}.{number}>")
+}
+
+/// The entries of `pg_hba.conf`, each with its continuation lines. Any other value is one entry.
+fn entries<'a>(key: &str, value: &'a str) -> Vec<&'a str> {
+    let (mut entries, mut start) = (Vec::new(), 0);
+    for (at, _) in value.match_indices('\n') {
+        if key == HBA && !value[..at].ends_with('\\') {
+            entries.push(&value[start..at]);
+            start = at + 1;
+        }
+    }
+    entries.push(&value[start..]);
+    entries
+}
+
+/// `edited` with the secrets of `source`. Only the clients that a `pg_hba.conf` entry matches may differ: any other
+/// edit could send the secret to another server or program.
+fn merge(key: &str, edited: &str, source: &str) -> Option<String> {
+    if super::setting(key, source) == edited {
+        return Some(source.to_owned());
+    }
+    if key != HBA {
+        return None;
+    }
+    let method = [" ldap ", " radius "]
+        .iter()
+        .find_map(|method| source.replace('\t', " ").find(method))?;
+    let options = &source[method..];
+    let clients = edited.strip_suffix(super::text(options).as_str())?;
+    let merged = format!("{clients}{options}");
+    let plain = !clients.contains(['=', '#', '\\', '<']) && clients.matches('"').count().is_multiple_of(2);
+    (plain && super::text(&merged) == edited).then_some(merged)
+}

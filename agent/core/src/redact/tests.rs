@@ -1,0 +1,157 @@
+use super::*;
+use crate::cluster::Settings;
+use proptest::prelude::*;
+
+const HBA: &str = "postgres.hba";
+const PLANTED: [(&str, &str); 15] = [
+    (HBA, "host all all all ldap ldapbindpasswd=MARKER ldapserver=a"),
+    (HBA, "host all all all ldap ldapbindpasswd=\"a \"\" MARKER\""),
+    (HBA, "host all all all ldap \"ldapbindpasswd=a MARKER\""),
+    (
+        HBA,
+        "host all all all radius radiussecrets=\"\"\"a MARKER\"\",\"\"MARKER\"\"\"",
+    ),
+    (HBA, "host all all all ldap ldapurl=\"ldap://u:MARKER@a/dc=x\""),
+    (
+        "postgres.parameters.primary_conninfo",
+        "host=a password = 'a\\' MARKER'",
+    ),
+    (
+        "postgres.parameters.app.source",
+        "postgres://u:a@MARKER@a/db?sslpassword=MARKER",
+    ),
+    (
+        "postgres.parameters.app.source",
+        "postgres://a:1/db?password=a@MARKER",
+    ),
+    ("postgres.parameters.app.options", "{\"token\": \"a MARKER\"}"),
+    ("postgres.parameters.app.jwt_secret", "MARKER; a -> MARKER"),
+    (
+        "postgres.parameters.archive_command",
+        "sshpass -p /MARKER scp %p a:; echo MARKER",
+    ),
+    ("postgres.parameters.restore_command", "X=MARKER fetch %f %p"),
+    ("postgres.parameters.ssl_passphrase_command", "echo MARKER"),
+    ("drill_sql", "SELECT dblink('password=''a MARKER''', 'SELECT 1')"),
+    ("drill_sql", "ALTER ROLE a PASSWORD /* new */ $x$MARKER$x$"),
+];
+
+fn version(version: u64, key: &str, value: &str) -> Settings {
+    let mut settings = Settings {
+        version,
+        ..Settings::default()
+    };
+    settings.assign(key, value).unwrap();
+    settings
+}
+
+fn restored(view: &RedactedSettings, key: &str, value: &str) -> Option<String> {
+    let mut settings = version(0, key, value);
+    view.restore(&mut settings).ok()?;
+    settings.named().remove(key)
+}
+
+#[test]
+fn each_kind_of_secret_is_hidden_and_survives_a_round_trip() {
+    for (key, value) in PLANTED {
+        let settings = version(1, key, value);
+        let view = RedactedSettings::new([&settings]);
+        let shown = view.show(1, key, value);
+        let mut request = serde_json::json!([{ "key": key, "value": value }, settings]);
+        json(&mut request);
+        let released = record(&format!(
+            "version 1, by a: {key}: not set -> {value}; sync_mode: quorum -> strict"
+        ));
+        assert!(released.ends_with("; sync_mode: quorum -> strict"), "{released}");
+        let change = Settings::default().changes_to(&settings).remove(0);
+        let error = setting_error(key, value, "invalid value \"MARKER\"");
+        let all = format!(
+            "{shown} {request} {released} {change} {error} {:?}",
+            settings.postgres
+        );
+        assert!(!all.contains("MARKER"), "{all}");
+        assert_eq!(restored(&view, key, &shown).as_deref(), Some(value));
+        assert_eq!(restored(&view, key, &setting(key, value)).as_deref(), Some(value));
+    }
+}
+
+#[test]
+fn ordinary_values_remain() {
+    for (key, value) in [
+        (HBA, "host all all all password\nhost all all all md5"),
+        ("password_encryption", "scram-sha-256"),
+        ("ssl_key_file", "server.key"),
+        ("archive_command", "test ! -f /wal/%f && cp %p /wal/%f"),
+        ("sql", "CREATE TABLE t (a text PRIMARY KEY DEFAULT 'a')"),
+    ] {
+        assert_eq!(setting(key, value), value);
+    }
+}
+
+#[test]
+fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
+    let entry = |password: &str| format!("host all all all ldap ldapserver=a ldapbindpasswd={password}");
+    let pair = |first: &str, second: &str| format!("{}\n{}", entry(first), entry(second));
+    let view = RedactedSettings::new([
+        &version(1, HBA, &pair("a", "b")),
+        &version(2, HBA, &pair("b", "c")),
+    ]);
+    assert_eq!(
+        view.show(2, HBA, &pair("b", "c")),
+        pair("<redacted:1.2>", "<redacted:2.2>")
+    );
+    assert_eq!(
+        restored(&view, HBA, &pair("<redacted:2.2>", "<redacted:1.1>")),
+        Some(pair("c", "a"))
+    );
+    let shown = entry("<redacted:2.2>");
+    let narrow = |entry: &str| entry.replace("host all", "hostssl shop");
+    assert_eq!(restored(&view, HBA, &narrow(&shown)), Some(narrow(&entry("c"))));
+    for edited in [
+        entry(MASK),
+        shown.replace("ldapserver=a", "ldapserver=b"),
+        shown.replace("ldapbindpasswd", "ldapprefix"),
+        shown.replace("host ", "host \""),
+        format!("{shown} ldapserver=b"),
+        format!("host \\\n# comment\n{shown}"),
+    ] {
+        assert_eq!(restored(&view, HBA, &edited), None, "{edited}");
+    }
+    assert_eq!(restored(&view, "postgres.ident", &shown), None);
+}
+
+#[test]
+fn a_schema_dump_loses_only_the_credentials() {
+    let dump = "-- Name: it's\nCREATE FUNCTION f() RETURNS text AS $_$ ' $1 $_$;\n\
+        CREATE USER MAPPING FOR \"a'\" SERVER s OPTIONS (\n    password 'a'';b'\n);\n\
+        CREATE SUBSCRIPTION s CONNECTION 'a'';b' PUBLICATION p;\n\
+        CREATE TABLE t (password text DEFAULT 'none');\n";
+    assert_eq!(schema_dump(dump), dump.replace("a'';b", MASK));
+}
+
+#[test]
+fn messages_do_not_repeat_secrets() {
+    let log = "DETAIL:  The failed archive command was: push MARKER\n\
+        LOG:  parameter \"app.jwt_secret\" changed to \"MARKER\"\n\
+        FATAL:  command \"echo MARKER\" failed";
+    for output in [
+        server_log(log),
+        record("step 1 (ALTER ROLE a PASSWORD 'a MARKER...) cannot be reverted"),
+        program_output("MARKER was refused", &["--login=MARKER".to_owned()]),
+        format!(
+            "{:?}",
+            rejected_line("app.secret = a MARKER", "syntax error near token \"MARKER\"")
+        ),
+        format!("{:?}", Secret::from("MARKER")),
+    ] {
+        assert!(output.contains(MASK) && !output.contains("MARKER"), "{output}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn no_text_causes_a_panic(input in "(password|postgres.hba: |<redacted|a://|[ =:;@$'\"\\\\>é\n-]){0,24}") {
+        let _ = (record(&input), server_log(&input), schema_dump(&input), sql(&input));
+        let _ = (rejected_line(&input, &input), setting("archive_command", &input));
+    }
+}
