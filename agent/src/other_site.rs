@@ -14,7 +14,11 @@ const PORT: u16 = 5432;
 /// # Errors
 /// What is wrong with it, for the person who has written it.
 pub fn read(text: &str, slot: &str) -> Result<OtherSite, String> {
-    let options = Options::parse(text).map_err(|error| error.to_string())?;
+    let options = Options::parse(text).map_err(|error| {
+        // The parser quotes the offending token, which can be a part of the password.
+        let message = error.to_string().replace("\"=\"", "=");
+        agent_core::redact::quoted(&message)
+    })?;
     // A replication connection has no database.
     let known = |name: &str| TLS.contains(&name) || USED.contains(&name) || name == "dbname";
     if let Some((keyword, _)) = options.iter().find(|(keyword, _)| !known(keyword.name)) {

@@ -36,8 +36,9 @@ fn is_logged(event: &Metadata<'_>) -> bool {
 /// If the level is not understood.
 pub fn start(log: &Log) -> Result<(), String> {
     // openraft warns of each packet that a dead peer does not answer, many times a second.
+    // tokio-postgres logs statements, including their passwords, at debug level.
     let directives = format!(
-        "openraft=error,h2=warn,hyper=warn,tonic=warn,tower=warn,{}",
+        "openraft=error,h2=warn,hyper=warn,tonic=warn,tower=warn,tokio_postgres=info,{}",
         log.level
     );
     let filter = EnvFilter::try_new(directives).map_err(|error| format!("log.level: {error}"))?;

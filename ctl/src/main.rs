@@ -11,6 +11,7 @@ mod failure;
 mod new_file;
 mod output;
 mod pg_tools;
+mod private_output;
 mod proof;
 mod quantity;
 mod recovery_wait;

@@ -3,6 +3,7 @@
 use crate::failure::Failure;
 use crate::output::plain;
 use crate::pg_tools::PostgresSection;
+use agent_core::redact;
 use repository::{Catalogue, Line, Repository, RepositoryConfig, readable_backups};
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -75,7 +76,7 @@ impl Opened {
 impl Which {
     fn parse(&self) -> Result<NodeFile, Failure> {
         let shown = self.config.display();
-        let text = std::fs::read_to_string(&self.config).map_err(|error| {
+        let text = limits::read_to_string(&self.config).map_err(|error| {
             let hint = match error.kind() {
                 std::io::ErrorKind::PermissionDenied => {
                     "run pgctl with sudo, or specify a file with --config"
@@ -84,8 +85,12 @@ impl Which {
             };
             Failure::usage(format!("could not read file \"{shown}\": {error}; {hint}"))
         })?;
-        toml::from_str(&text)
-            .map_err(|error| Failure::usage(format!("could not parse file \"{shown}\": {}", error.message())))
+        toml::from_str(&text).map_err(|error| {
+            Failure::usage(format!(
+                "could not parse file \"{shown}\": {}",
+                redact::toml_error(error.message())
+            ))
+        })
     }
 
     /// The file's `[postgres]` section, or the defaults if there is none.

@@ -203,7 +203,8 @@ impl Control for ControlService {
         &self,
         _: Request<wire::GetSettingsRequest>,
     ) -> Result<Response<wire::Settings>, Status> {
-        Ok(Response::new(settings::shown(&self.consensus.state().settings)))
+        let state = self.consensus.state();
+        Ok(Response::new(settings::shown(&state, &state.settings)))
     }
 
     async fn get_past_settings(
@@ -226,7 +227,7 @@ impl Control for ControlService {
         let request = request_id(request)?;
         let state = self.consensus.state();
         if earlier(&state, &request)?.is_some() {
-            return Ok(Response::new(settings::shown(&state.settings)));
+            return Ok(Response::new(settings::shown(&state, &state.settings)));
         }
         if version != state.settings.version {
             return Err(refusal::refuse(
@@ -241,7 +242,7 @@ impl Control for ControlService {
             ));
         }
         let watchdogs = settings::Watchdogs::of(&state, &self.overview.view());
-        let mut changed = settings::accepted(&state.settings, &assignments, &watchdogs)?;
+        let mut changed = settings::accepted(&state, &assignments, &watchdogs)?;
         settings::try_on_a_server(self.server.as_ref(), &state.settings, &changed).await?;
         self.propose(Command::ChangeSettings {
             request,
@@ -254,8 +255,8 @@ impl Control for ControlService {
         self.wait_until_visible().await;
         // This node may not have applied it yet.
         changed.version += 1;
-        let shown = settings::shown(&changed);
-        let told = Told::settings(&settings::shown(&state.settings), &shown);
+        let shown = settings::shown(&state, &changed);
+        let told = Told::settings(&settings::shown(&state, &state.settings), &shown);
         let mut response = Response::new(shown);
         response.extensions_mut().insert(told);
         Ok(response)
@@ -269,7 +270,7 @@ impl Control for ControlService {
         let state = self.consensus.state();
         let watchdogs = settings::Watchdogs::of(&state, &self.overview.view());
         let mut check = settings::checked(&state, &assignments, &watchdogs);
-        let (wanted, _) = settings::assigned(&state.settings, &assignments);
+        let (wanted, _) = settings::assigned(&state, &assignments);
         if check.problems.is_empty()
             && let Err(refused) =
                 settings::try_on_a_server(self.server.as_ref(), &state.settings, &wanted).await
@@ -400,7 +401,7 @@ impl Control for ControlService {
         let asked = request.into_inner();
         understood(&self.consensus.state(), "listing and revoking credentials")?;
         self.change(Command::ChangeAccess {
-            change: access::change(&asked)?,
+            change: access::change(&asked, self.visits.secret_file().is_some())?,
             request: request_id(asked.request)?,
             name: asked.name,
             at: now(),

@@ -4,6 +4,7 @@ use super::refusal;
 use crate::config::nearest;
 use crate::ports::ServerHere;
 use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
+use agent_core::redact::RedactedSettings;
 use agent_core::timing::{Timing, TimingCheck};
 use agent_core::view::ClusterView;
 use proto::control as wire;
@@ -11,18 +12,19 @@ use std::collections::BTreeMap;
 use tonic::Status;
 
 /// All settings, with their defaults and what may be given.
-pub(super) fn shown(settings: &Settings) -> wire::Settings {
+pub(super) fn shown(state: &ClusterState, settings: &Settings) -> wire::Settings {
+    let redacted = RedactedSettings::of(state);
     let defaults = Settings::default();
     let rows = SETTING_KEYS.iter().map(|key| wire::Setting {
         key: key.name.to_owned(),
-        value: key.value(settings),
+        value: redacted.show(settings.version, key.name, &key.value(settings)),
         default: key.value(&defaults),
         allowed: key.allowed.to_owned(),
         doc: key.doc.to_owned(),
     });
     let servers = settings.postgres.named().map(|(key, value)| wire::Setting {
+        value: redacted.show(settings.version, &key, &value),
         key,
-        value,
         default: String::new(),
         allowed: "any value that PostgreSQL accepts".to_owned(),
         doc: "PostgreSQL parameter. Applies to every node that does not override it in node.toml.".to_owned(),
@@ -35,9 +37,14 @@ pub(super) fn shown(settings: &Settings) -> wire::Settings {
 
 /// The versions that are kept, the newest among them.
 pub(super) fn past(state: &ClusterState) -> wire::PastSettings {
+    let redacted = RedactedSettings::of(state);
     let version = |settings: &Settings| wire::SettingsVersion {
         version: settings.version,
-        settings: settings.named().into_iter().collect(),
+        settings: settings
+            .named()
+            .iter()
+            .map(|(key, value)| (key.clone(), redacted.show(settings.version, key, value)))
+            .collect(),
         ..wire::SettingsVersion::default()
     };
     let kept = state.past_settings.iter().map(|past| wire::SettingsVersion {
@@ -76,9 +83,9 @@ pub(super) async fn try_on_a_server(
     }
 }
 
-/// `settings` with `assignments` carried out in their order, and everything that is wrong with the result.
-pub(super) fn assigned(settings: &Settings, assignments: &[wire::Assignment]) -> (Settings, Vec<String>) {
-    let mut changed = settings.clone();
+/// The settings with `assignments` applied in order and placeholders resolved, and everything that is wrong with the result.
+pub(super) fn assigned(state: &ClusterState, assignments: &[wire::Assignment]) -> (Settings, Vec<String>) {
+    let mut changed = state.settings.clone();
     let mut problems = Vec::new();
     for wire::Assignment { key, value, unset } in assignments {
         let done = match unset {
@@ -97,6 +104,9 @@ pub(super) fn assigned(settings: &Settings, assignments: &[wire::Assignment]) ->
             Err(error) => problems.push(error.to_string()),
         }
     }
+    if let Err(error) = RedactedSettings::of(state).restore(&mut changed) {
+        problems.push(error.to_string());
+    }
     if problems.is_empty()
         && let Err(error) = changed.validate()
     {
@@ -107,7 +117,7 @@ pub(super) fn assigned(settings: &Settings, assignments: &[wire::Assignment]) ->
 
 /// The same, refused if anything is wrong.
 pub(super) fn accepted(
-    settings: &Settings,
+    state: &ClusterState,
     assignments: &[wire::Assignment],
     watchdogs: &Watchdogs,
 ) -> Result<Settings, Status> {
@@ -118,7 +128,7 @@ pub(super) fn accepted(
             "Use \"pgctl config set KEY=VALUE\".",
         ));
     }
-    let (changed, mut problems) = assigned(settings, assignments);
+    let (changed, mut problems) = assigned(state, assignments);
     problems.extend(watchdogs.problems(&changed.timing));
     if problems.is_empty() {
         Ok(changed)
@@ -137,7 +147,7 @@ pub(super) fn checked(
     assignments: &[wire::Assignment],
     watchdogs: &Watchdogs,
 ) -> wire::SettingsCheck {
-    let (changed, mut problems) = assigned(&state.settings, assignments);
+    let (changed, mut problems) = assigned(state, assignments);
     problems.extend(watchdogs.problems(&changed.timing));
     let timing = changed.timing.check().into_iter().map(|check| wire::TimingCheck {
         rule: check.rule,

@@ -53,7 +53,7 @@ pub(super) fn events(mut states: watch::Receiver<Arc<ClusterState>>, from: u64, 
                     number: event.number,
                     at_unix_ms: event.at.0,
                     kind: event.kind.clone(),
-                    text: event.text.clone(),
+                    text: agent_core::redact::record(&event.text),
                 };
                 if tell.send(Ok(event)).await.is_err() {
                     return;

@@ -4,6 +4,7 @@
 use super::ArchiveConfig;
 use crate::ports::BackupSource;
 use agent_core::pg::telling_lines;
+use agent_core::redact;
 use repository::{Placed, Remap, Tablespace};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
@@ -125,7 +126,7 @@ impl Scratch {
             Err(error) => error.to_string(),
         };
         let log = std::fs::read_to_string(self.log()).unwrap_or_default();
-        let said = telling_lines(&log, 6).join(" | ");
+        let said = telling_lines(&redact::server_log(&log), 6).join(" | ");
         Some(format!("temporary server exited ({ended}): {said}"))
     }
 }

@@ -1,6 +1,7 @@
 //! `[archive]`: where WAL and backups go.
 
 use super::reader::Reader;
+use agent_core::redact;
 use repository::RepositoryConfig;
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
     for (index, entry) in reader.list(REPOSITORIES).into_iter().enumerate() {
         let read = entry
             .try_deserialize::<RepositoryConfig>()
-            .map_err(|error| error.to_string())
+            .map_err(|error| redact::toml_error(&error.to_string()))
             .and_then(|repository| repository.check().map(|()| repository));
         match read {
             Ok(repository) if !names.insert(repository.name.clone()) => {

@@ -435,6 +435,7 @@ fn hba(reader: &mut Reader) -> Vec<String> {
         let fields = text.split_whitespace().count();
         if text.contains(['\n', '\r']) || !(known || text.starts_with('#')) || (known && fields < 4) {
             let place = index + 1;
+            let text = agent_core::redact::text(text);
             reader.problem(
                 "postgres.hba",
                 format!(

@@ -19,10 +19,10 @@ pub fn with_changes(
         file: file.clone(),
         error,
     };
-    let text = std::fs::read_to_string(path).map_err(unreadable)?;
+    let text = limits::read_to_string(path).map_err(unreadable)?;
     let mut table: Table = text
         .parse()
-        .map_err(|error: toml::de::Error| unreadable(std::io::Error::other(error)))?;
+        .map_err(|error: toml::de::Error| unreadable(std::io::Error::other(error.message().to_owned())))?;
     for (name, value) in environment {
         let Some(key) = name.strip_prefix("PGCTL_").filter(|key| key.contains("__")) else {
             continue;

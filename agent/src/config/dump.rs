@@ -9,7 +9,10 @@ use std::path::{Path, PathBuf};
 pub(super) fn dump(config: &NodeConfig, origins: &BTreeMap<String, String>) -> String {
     let mut text = String::new();
     let mut section = "";
-    let values = effective(config);
+    let mut values = effective(config);
+    for (key, value) in &mut values {
+        super::secrets::redact_value(key, value);
+    }
     for (key, value) in &values {
         let Some((head, rest)) = key.split_once('.') else {
             continue;

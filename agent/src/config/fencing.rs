@@ -167,7 +167,7 @@ fn url(fields: &Table, key: &str) -> Result<String, String> {
     match host {
         Some(host) if plain && !host.is_empty() && !host.contains('@') => Ok(url),
         _ => Err(format!(
-            "http.{key} = {url:?} must be http://host[:port]/path; put credentials in headers"
+            "http.{key} must be http://host[:port]/path; put credentials in headers"
         )),
     }
 }
@@ -243,7 +243,11 @@ pub(super) fn shown(devices: &[FenceDevice]) -> toml::Value {
     let words = |text: &str| toml::Value::String(text.to_owned());
     let secretless = |table: &BTreeMap<String, String>| {
         let shown = table.iter().map(|(name, value)| {
-            let value = if is_secret(name) { "(not shown)" } else { value };
+            let value = if is_secret(name) {
+                agent_core::redact::MASK
+            } else {
+                value
+            };
             (name.clone(), words(value))
         });
         toml::Value::Table(shown.collect())

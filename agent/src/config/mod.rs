@@ -17,6 +17,7 @@ mod neighbours;
 mod problem;
 mod reader;
 mod reference;
+mod secrets;
 
 #[cfg(test)]
 mod odd_text_tests;
@@ -37,7 +38,7 @@ pub use reference::reference;
 use agent_core::units::Span;
 use reader::Reader;
 use std::collections::BTreeMap;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// A valid configuration, and where each of its values came from.
@@ -52,7 +53,7 @@ pub struct Loaded {
 
 impl Loaded {
     /// The effective configuration as TOML, each value with where it came from: what `--dump-config` prints. It is a
-    /// valid configuration file itself.
+    /// valid configuration file itself, except for redacted secrets.
     #[must_use]
     pub fn dump(&self) -> String {
         dump::dump(&self.config, &self.origins)
@@ -84,18 +85,13 @@ pub fn load(
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Loaded, ConfigError> {
     let file = path.display().to_string();
-    let text = std::fs::read_to_string(path).map_err(|error| ConfigError::Unreadable {
+    let text = limits::read_to_string(path).map_err(|error| ConfigError::Unreadable {
         file: file.clone(),
         error,
     })?;
     let mut loaded = parse(&file, &text, environment)?;
-    let mode = std::fs::metadata(path).map_or(0, |metadata| metadata.permissions().mode());
-    if mode & 0o004 != 0 && !loaded.config.fencing.devices.is_empty() {
-        loaded.warnings.push(format!(
-            "file \"{file}\" is world-readable and may contain fence device passwords; restrict it \
-             with chmod 600"
-        ));
-    }
+    let readable = secrets::readable_files(path, &loaded);
+    loaded.warnings.extend(readable);
     let data_dir = loaded.config.postgres.as_ref().map(|postgres| &postgres.data_dir);
     if let Some(data_dir) = data_dir.filter(|path| is_mount_point(path)) {
         loaded.warnings.push(format!(

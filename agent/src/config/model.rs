@@ -225,7 +225,7 @@ impl fmt::Debug for FenceDevice {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
                 program.display().to_string()
             }
-            FenceMethod::Http(call) => call.url.clone(),
+            FenceMethod::Http(call) => agent_core::redact::text(&call.url),
         };
         write!(f, "FenceDevice({} by {what})", self.node)
     }

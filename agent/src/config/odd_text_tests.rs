@@ -70,7 +70,7 @@ fn is_dumped_as_it_is(loaded: &Loaded) -> Result<(), TestCaseError> {
     let again = parse("dump.toml", &dump, []);
     let again = again.map_err(|error| TestCaseError::fail(format!("{error}\n{dump}")))?;
     let (mut meant, mut read) = (loaded.config.clone(), again.config);
-    if dump.contains("(not shown)") {
+    if dump.contains(agent_core::redact::MASK) {
         // Secrets of devices are left out of it.
         prop_assert_eq!(meant.fencing.devices.len(), read.fencing.devices.len());
         meant.fencing.devices.clear();

@@ -3,6 +3,7 @@
 use super::keys::{self, Key};
 use super::{ConfigError, Problem, nearest};
 use ::config::{Config, Environment, File, FileFormat, Source, Value, ValueKind};
+use agent_core::redact;
 use std::collections::BTreeMap;
 
 const ENVIRONMENT: &str = "the environment";
@@ -37,7 +38,7 @@ impl Reader {
             .source(Some(overrides));
         let syntax = |error: ::config::ConfigError| ConfigError::Syntax {
             file: file.to_owned(),
-            detail: error.to_string(),
+            detail: redact::toml_error(&error.to_string()),
         };
         let merged = Config::builder()
             .add_source(File::from_str(text, FileFormat::Toml))
@@ -75,7 +76,7 @@ impl Reader {
                 self.problems.push(Problem {
                     origin: "environment".to_owned(),
                     key: name,
-                    value: Some(value),
+                    value: Some(redact_given(&key.name, &value)),
                     text,
                 });
             }
@@ -143,7 +144,7 @@ impl Reader {
     pub(super) fn problem(&mut self, key: &str, text: impl Into<String>) {
         let given = self.values.get(key);
         let origin = given.map_or_else(|| self.file.clone(), |value| self.origin_of(key, value));
-        let value = given.map(shown);
+        let value = given.map(|value| shown(key, value));
         self.problems.push(Problem {
             origin,
             key: key.to_owned(),
@@ -287,9 +288,22 @@ pub(super) fn scalar(value: &Value) -> Option<String> {
     }
 }
 
-fn shown(value: &Value) -> String {
+/// The secret in an invalid connection string or command cannot be located, so these are hidden entirely.
+fn redact_given(key: &str, text: &str) -> String {
+    match key {
+        "cluster.follows"
+        | "poolers.pgbouncer"
+        | "hooks.run"
+        | "fencing.devices"
+        | "archive.repositories"
+        | "postgres.parameters" => redact::MASK.to_owned(),
+        _ => redact::text(text),
+    }
+}
+
+fn shown(key: &str, value: &Value) -> String {
     match &value.kind {
-        ValueKind::String(text) => format!("{text:?}"),
+        ValueKind::String(text) => format!("{:?}", redact_given(key, text)),
         ValueKind::Array(_) => "[...]".to_owned(),
         ValueKind::Table(_) => "{...}".to_owned(),
         _ => value.to_string(),

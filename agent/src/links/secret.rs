@@ -2,8 +2,6 @@
 
 use crate::config::Security;
 use anyhow::Context;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -24,10 +22,6 @@ pub fn trust(security: &Security) -> anyhow::Result<Trust> {
         (None, None) => None,
     };
     let credentials = credentials.map(Arc::new);
-    let mode = |file: &Path| std::fs::metadata(file).map_or(0, |metadata| metadata.permissions().mode());
-    if let Some(file) = file.filter(|file| mode(file) & 0o007 != 0) {
-        tracing::warn!(file = %file.display(), "cluster secret file has world access; run chmod 600 on it");
-    }
     Ok(Trust {
         credentials,
         plaintext: security.plaintext,

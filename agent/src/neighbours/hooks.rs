@@ -8,6 +8,7 @@ use crate::ports::Consensus;
 use crate::wall_time::stamp;
 use agent_core::cluster::Command;
 use agent_core::ids::Epoch;
+use agent_core::redact;
 use serde_json::json;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -226,7 +227,7 @@ async fn run(hook: &Hook, event: &Told, consensus: &dyn Consensus) -> Result<(),
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
+    let said = redact::program_output(&String::from_utf8_lossy(&output.stderr), &hook.arguments);
     let last = said
         .lines()
         .rfind(|line| !line.trim().is_empty())

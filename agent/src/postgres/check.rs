@@ -8,6 +8,7 @@ use super::owned_settings::{owned, same_value};
 use super::refused::{nearest_setting, said_of};
 use super::{Instance, InstanceConfig, PgError, ServerConf};
 use agent_core::cluster::ServerSettings;
+use agent_core::redact;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -65,8 +66,9 @@ impl Instance {
                 // `conf` has a placeholder for the slot budget, not the cluster's value.
                 let kept = match ours.name {
                     "max_slot_wal_keep_size" => "pgctl manages this setting".to_owned(),
-                    _ => format!("the value stays {:?}", ours.value),
+                    _ => format!("the value stays {:?}", redact::text(&ours.value)),
                 };
+                let wanted = redact::setting(ours.name, wanted);
                 refused.push(format!(
                     "postgres.parameters: {} = {wanted}: {kept}, because {}",
                     ours.name, ours.why
@@ -123,8 +125,9 @@ fn refused_parameters(
                 .find(|name| name.eq_ignore_ascii_case(&setting))
                 .cloned();
             if let Some(name) = name {
-                left.remove(&name);
+                let value = left.remove(&name).unwrap_or_default();
                 let why = nearest_setting(account.command(&postgres, |_| {}), &setting, &complaint.why);
+                let why = redact::setting_error(&name, &value, &why);
                 refused.push(format!("postgres.parameters: {name}: {why}"));
             }
         }
@@ -164,6 +167,7 @@ fn refused_rules(
         let (text, _) = rest.rsplit_once("\"\t(")?;
         let (number, why) = text.split_once(' ')?;
         let line = config.hba.get(number.parse::<usize>().ok()?.checked_sub(1)?)?;
+        let (line, why) = redact::rejected_line(line, why);
         Some(format!("postgres.hba: line {number}, {line:?}: {why}"))
     });
     Ok(found.collect())

@@ -8,6 +8,7 @@ use super::owned_settings::{
     CLIENTS, Owned, RESPECTED, clients, log_defaults, needed_by_logical_slots, owned, passfile, same_value,
 };
 use super::{Instance, Overridden, PgError, ServerConf, durable_file, hba};
+use agent_core::redact;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -66,7 +67,7 @@ impl Instance {
             format!(
                 "{} = {}: the value in effect is {}, because {}",
                 one.name,
-                one.user_value,
+                redact::setting(&one.name, &one.user_value),
                 if one.our_value.is_empty() {
                     "empty"
                 } else {

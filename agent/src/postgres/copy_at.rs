@@ -5,6 +5,7 @@ use super::program::Program;
 use super::slots::UPGRADE_SLOTS;
 use super::{Instance, PgError, durable_file};
 use agent_core::pg::{Lsn, telling_lines};
+use agent_core::redact;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(500);
@@ -94,7 +95,7 @@ impl Instance {
             }
             if begun.elapsed() > STARTS_WITHIN && !copy.join("postmaster.pid").exists() {
                 let text = std::fs::read_to_string(&log).unwrap_or_default();
-                let said = telling_lines(&text, 4).join(" | ");
+                let said = telling_lines(&redact::server_log(&text), 4).join(" | ");
                 return Err(PgError::StartFailed { said, log });
             }
             tokio::time::sleep(POLL).await;

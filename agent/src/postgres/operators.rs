@@ -8,6 +8,7 @@ use super::{Instance, ServerConf};
 use crate::durable;
 use agent_core::cluster::ServerSettings;
 use agent_core::pg::telling_lines;
+use agent_core::redact;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -48,7 +49,7 @@ impl Operators {
         let names: std::collections::BTreeSet<&String> = names.collect();
         let value = |of: &Operators, name: &String| {
             let value = of.parameters.get(name);
-            value.map_or_else(|| "not set".to_owned(), Clone::clone)
+            value.map_or_else(|| "not set".to_owned(), |value| redact::setting(name, value))
         };
         let differing = names
             .into_iter()
@@ -202,7 +203,8 @@ impl Instance {
 /// Why the server of this log has ended, as far as it says.
 fn last_words(log: &str) -> String {
     let severe = |line: &&str| ["FATAL:", "PANIC:"].iter().any(|word| line.contains(word));
-    let lines = telling_lines(log, usize::MAX);
+    let log = redact::server_log(log);
+    let lines = telling_lines(&log, usize::MAX);
     let found = lines.iter().copied().find(severe).or(lines.last().copied());
     let text = found.unwrap_or("the server logged nothing");
     let text = text.split_once(":  ").map_or(text, |(_, text)| text);

@@ -4,6 +4,7 @@ use super::proc_table::{FolderId, Process, find_postmaster, is_postmaster};
 use super::target::KillTarget;
 use super::{Instance, PgError, ServerConf, pidfd};
 use agent_core::pg::telling_lines;
+use agent_core::redact;
 use nix::sys::signal::Signal;
 use nix::sys::wait::WaitStatus;
 use std::ffi::CStr;
@@ -374,7 +375,10 @@ impl Instance {
         let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
         let bytes = std::fs::read(&path).unwrap_or_default();
         let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL)..]).into_owned();
-        (telling_lines(&tail, TAIL_LINES).join(" | "), path)
+        (
+            telling_lines(&redact::server_log(&tail), TAIL_LINES).join(" | "),
+            path,
+        )
     }
 }
 

@@ -9,6 +9,7 @@ use super::complaints::{Complaint, complaints};
 use super::conf::{INCLUDE_FILE, setting_lines};
 use super::{Instance, PgError, ServerConf, durable_file, hba};
 use crate::config::nearest;
+use agent_core::redact;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -63,7 +64,7 @@ impl Refused {
         let rules = inner
             .rules
             .iter()
-            .map(|(line, why)| format!("\"{line}\" of postgres.hba: {why}"));
+            .map(|(line, why)| format!("\"{}\" of postgres.hba: {why}", redact::text(line)));
         parameters
             .chain(rules)
             .chain(inner.lines.iter().cloned())
@@ -132,6 +133,7 @@ impl Instance {
                 let postgres = self.binaries().program("postgres");
                 let postgres = self.account().command(&postgres, |_| {});
                 let why = nearest_setting(postgres, setting, &complaint.why);
+                let why = redact::setting_error(name, value, &why);
                 tracing::error!(
                     setting = name,
                     why,
@@ -170,7 +172,7 @@ impl Instance {
         if line.starts_with(b"#") {
             return Ok(());
         }
-        let shown = String::from_utf8_lossy(line).trim().to_owned();
+        let (shown, why) = redact::rejected_line(String::from_utf8_lossy(line).trim(), why);
         let why = why.replace(['\n', '\r'], " ");
         let mut comment = format!("{MARK} ({why}): ").into_bytes();
         comment.append(line);
@@ -206,8 +208,9 @@ impl Instance {
             .map(|line| String::from_utf8_lossy(line).into_owned());
         match line.filter(|line| self.last_operators().hba.contains(line)) {
             Some(line) if number <= hba::lines_of_block(&content) => {
-                tracing::error!(line, why, "PostgreSQL rejected an entry in postgres.hba");
-                self.refused().lock().rules.insert(line, why.to_owned());
+                let (shown, why) = redact::rejected_line(&line, why);
+                tracing::error!(line = shown, why, "PostgreSQL rejected an entry in postgres.hba");
+                self.refused().lock().rules.insert(line, why);
                 Ok(())
             }
             _ => self.comment_out(&file, number, why),

@@ -4,6 +4,7 @@ use super::live::Live;
 use agent_core::cluster::{
     CancelOnly, PastRollout, Rollout, RolloutLimits, RolloutPhase, RolloutPlan, RolloutStep, StepClass,
 };
+use agent_core::redact;
 use proto::rollout as wire;
 
 /// A plan as it was sent.
@@ -134,7 +135,7 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
             held_ms: report.held_ms,
             tries: report.tries,
             rows: report.rows,
-            note: report.note,
+            note: redact::text(&report.note),
             undoable: step.can_be_undone(),
         }
     });
@@ -143,7 +144,7 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
         name: rollout.plan.name.clone(),
         database: rollout.plan.database.clone(),
         phase: rollout.phase.name().to_owned(),
-        message: rollout.message.clone(),
+        message: redact::text(&rollout.message),
         steps: steps.collect(),
         since_unix_ms: rollout.since.0,
         ended_unix_ms: rollout.ended.map(|at| at.0),
@@ -159,7 +160,7 @@ pub(super) fn live(rollout: &Rollout, live: &Live) -> Option<wire::Live> {
     at_work.then(|| wire::Live {
         step: live.step,
         doing: live.doing.to_owned(),
-        detail: live.detail.clone(),
+        detail: redact::text(&live.detail),
         tries: live.tries,
         stall_ms: live.stall_ms,
         rows: live.rows,
@@ -179,7 +180,7 @@ pub(super) fn past(past: &PastRollout) -> wire::Past {
         steps: past.steps,
         steps_done: past.steps_done,
         longest_stall_ms: past.stall_ms,
-        message: past.message.clone(),
+        message: redact::text(&past.message),
         since_unix_ms: past.since.0,
         ended_unix_ms: past.ended.map(|at| at.0),
         fingerprint: past.fingerprint.clone(),

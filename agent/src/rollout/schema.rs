@@ -40,7 +40,7 @@ pub(super) async fn of(
     Ok(wire::SchemaReply {
         node,
         server_version: server.server_version(),
-        dump,
+        dump: agent_core::redact::schema_dump(&dump),
         tables: tables.collect(),
         standby_delay,
     })

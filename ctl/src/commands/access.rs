@@ -51,6 +51,18 @@ Examples:
         #[arg(long = "for", value_name = "TIME", value_parser = span, default_value = "1h")]
         lasts: Duration,
     },
+    /// Register a certificate from your own CA, and accept certificates issued after the user's revocation
+    #[command(after_help = "Examples:\n  pgctl access register ann --role operator --for 90d")]
+    Register {
+        /// User name in the certificate
+        name: String,
+        /// Role to list; the certificate determines the actual role
+        #[arg(long, value_enum)]
+        role: Allowed,
+        /// Validity period to list; the certificate determines the actual expiration
+        #[arg(long = "for", value_name = "TIME", value_parser = span)]
+        lasts: Duration,
+    },
     /// List issued and revoked credentials
     #[command(after_help = "Examples:\n  pgctl access list")]
     List,
@@ -75,6 +87,23 @@ enum Allowed {
     Admin,
 }
 
+impl Allowed {
+    fn role(self) -> Role {
+        match self {
+            Allowed::Viewer => Role::Viewer,
+            Allowed::Operator => Role::Operator,
+            Allowed::Admin => Role::Admin,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Revoked {
+    changed: bool,
+    /// Whether the name had a registered, unexpired credential.
+    registered: bool,
+}
+
 #[derive(Serialize)]
 struct Granted {
     access: String,
@@ -83,28 +112,51 @@ struct Granted {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     match &args.verb {
-        Verb::Grant { name, role, lasts } => {
-            let role = match role {
-                Allowed::Viewer => Role::Viewer,
-                Allowed::Operator => Role::Operator,
-                Allowed::Admin => Role::Admin,
-            };
-            grant(globals, name, role, *lasts).await
+        Verb::Grant { name, role, lasts } => grant(globals, name, role.role(), *lasts).await,
+        Verb::Register { name, role, lasts } => {
+            let until = now_ms().unsigned_abs() + lasts.as_secs() * 1_000;
+            change(&globals.session()?, name, Some((role.role(), until))).await?;
+            output::step(globals.output, format!("user \"{name}\" registered"))?;
+            output::changed(globals.output, true)
         }
         Verb::Invite { name, lasts } => grant(globals, name, Role::Joiner, *lasts).await,
         Verb::List => list(globals).await,
-        Verb::Revoke { name } => {
-            change(&globals.session()?, name, None).await?;
-            output::line(format!("credentials of user \"{name}\" revoked"))
-        }
+        Verb::Revoke { name } => revoke(globals, name).await,
         Verb::Passwords => {
             let request = ChangePasswordsRequest {
                 request: Session::request_id(),
             };
             let ask = async |mut client: Client| client.change_passwords(request.clone()).await;
             globals.session()?.call(Intent::Write, ask).await?;
-            output::line("rotating the passwords of the agents' roles; existing connections are not affected")
+            output::step(
+                globals.output,
+                "rotating the passwords of the agents' roles; existing connections are not affected",
+            )?;
+            output::changed(globals.output, true)
         }
+    }
+}
+
+/// An unknown name is revoked too: a credential is valid without being registered.
+async fn revoke(globals: &Globals, name: &str) -> Result<(), Failure> {
+    let session = globals.session()?;
+    let ask = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
+    let known = session.call(Intent::Read, ask).await?.accesses;
+    let registered = known
+        .iter()
+        .any(|one| one.name.eq_ignore_ascii_case(name) && !one.role.is_empty());
+    change(&session, name, None).await?;
+    if !registered {
+        eprintln!("warning: no current credential is registered for user {name:?}");
+        eprintln!("  next: Check the spelling with \"pgctl access list\".");
+    }
+    match globals.output {
+        Format::Json => output::json(&Revoked {
+            changed: true,
+            registered,
+        }),
+        Format::Table if registered => output::one_line(format!("credentials of user \"{name}\" revoked")),
+        Format::Table => output::one_line(format!("any unregistered credentials of user \"{name}\" revoked")),
     }
 }
 
@@ -145,6 +197,7 @@ async fn change(session: &Session, name: &str, granted: Option<(Role, u64)>) -> 
 }
 
 async fn grant(globals: &Globals, name: &str, role: Role, lasts: Duration) -> Result<(), Failure> {
+    crate::private_output::restrict();
     let (secret, _) = proof::file(globals.secret_file.as_deref(), globals.cluster.as_deref());
     let until = Duration::from_millis(now_ms().unsigned_abs()) + lasts;
     let until_unix_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);

@@ -41,6 +41,7 @@ struct New {
 }
 
 pub async fn run(globals: Globals, args: &Args) -> Result<(), Failure> {
+    crate::private_output::restrict();
     let format = globals.output;
     let secret = match &args.verb {
         Verb::New => {

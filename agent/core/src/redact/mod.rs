@@ -107,6 +107,25 @@ pub fn quoted(message: &str) -> String {
     }
 }
 
+/// A TOML error with its position, but without the source line or a string of the wrong type.
+#[must_use]
+pub fn toml_error(message: &str) -> String {
+    let is_excerpt = |line: &str| {
+        line.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit())
+            .starts_with('|')
+    };
+    let lines: Vec<&str> = message
+        .lines()
+        .filter(|line| !line.is_empty() && !is_excerpt(line))
+        .collect();
+    let message = lines.join(": ");
+    if message.contains("invalid type: string") {
+        quoted(&message)
+    } else {
+        message
+    }
+}
+
 /// PostgreSQL's `message` about a setting's value, of which it may quote any fragment.
 #[must_use]
 pub fn setting_error(name: &str, value: &str, message: &str) -> String {

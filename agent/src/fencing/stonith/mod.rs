@@ -164,7 +164,7 @@ impl FenceDevice {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
                 program.display().to_string()
             }
-            FenceMethod::Http(call) => call.url.clone(),
+            FenceMethod::Http(call) => agent_core::redact::text(&call.url),
         }
     }
 

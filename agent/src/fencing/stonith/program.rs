@@ -117,7 +117,8 @@ async fn run(
         .iter()
         .filter(|(name, _)| is_secret(name))
         .map(|(_, value)| value.as_str());
-    Ok((status, excerpt::excerpt(&output, secrets)))
+    let output = excerpt::excerpt(&output, secrets);
+    Ok((status, agent_core::redact::program_output(&output, arguments)))
 }
 
 async fn read(from: Option<impl AsyncRead + Unpin>) -> Vec<u8> {

@@ -2,6 +2,7 @@ use super::super::Frame;
 use super::{change, read, report};
 use crate::failure::Failure;
 use crate::output::{self, confirm};
+use agent_core::redact;
 use proto::control::{Assignment, Settings};
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
@@ -15,7 +16,7 @@ pub async fn run(frame: &Frame, yes: bool) -> Result<(), Failure> {
     let before = read(frame).await?;
     let file = TemporaryFile::create(&page(&before))?;
     edit(&file.path)?;
-    let edited = std::fs::read_to_string(&file.path).map_err(|error| failed(&file.path, &error))?;
+    let edited = limits::read_to_string(&file.path).map_err(|error| failed(&file.path, &error))?;
     let assignments = changes(&before, &edited)?;
     if assignments.is_empty() {
         return output::line("nothing was changed");
@@ -27,6 +28,7 @@ pub async fn run(frame: &Frame, yes: bool) -> Result<(), Failure> {
             .find(|setting| setting.key == *key)
             .map(|setting| setting.value.as_str());
         let value = if *unset { "not set" } else { value };
+        let value = redact::setting(key, value);
         eprintln!("{key}: {} -> {value}", old.unwrap_or("-"));
     }
     confirm("Apply these changes?", yes)?;
@@ -74,7 +76,7 @@ fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> 
         }
         let Some((key, value)) = line.split_once('=') else {
             return Err(Failure::usage(format!(
-                "syntax error in line {}, expected \"key = value\": {line}",
+                "syntax error in line {}, expected \"key = value\"",
                 index + 1
             )));
         };

@@ -1,6 +1,7 @@
 //! The file of `pgctl role apply`, and what has to be true of a server for it: each condition with the statement that makes it so.
 
 use crate::failure::Failure;
+use agent_core::redact;
 use pg_quote::{identifier as name, literal};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -70,7 +71,8 @@ fn rule(holds: String, statement: String) -> Rule {
 
 impl Wanted {
     pub fn read(text: &str) -> Result<Wanted, Failure> {
-        let wanted: Wanted = toml::from_str(text).map_err(|error| Failure::usage(error.to_string()))?;
+        let wanted: Wanted =
+            toml::from_str(text).map_err(|error| Failure::usage(redact::toml_error(&error.to_string())))?;
         for (login, is) in &wanted.logins {
             let unknown = is
                 .databases

@@ -38,6 +38,7 @@ mod plain;
 mod production;
 mod promotion;
 mod receipts;
+mod redaction;
 mod rejoin;
 mod requests;
 mod rollouts;

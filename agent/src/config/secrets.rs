@@ -1,0 +1,180 @@
+//! Secrets in the node configuration: redaction of `--dump-config`, and the permissions of key files.
+
+use super::Loaded;
+use agent_core::redact;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use toml::Value;
+
+/// Redacts every string in `value`, so that new keys are covered by default.
+pub(super) fn redact_value(name: &str, value: &mut Value) {
+    match value {
+        Value::String(text)
+            if !matches!(
+                name,
+                "http.key" | "security.key" | "key_variable" | "access_key_id"
+            ) =>
+        {
+            *text = redact::setting(name, text);
+        }
+        Value::Array(words) if name.ends_with("command") => {
+            let arguments: Vec<String> = words
+                .iter()
+                .skip(1)
+                .filter_map(Value::as_str)
+                .map(str::to_owned)
+                .collect();
+            words.truncate(1);
+            words.extend(redact::arguments(&arguments).into_iter().map(Value::String));
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| redact_value(name, item)),
+        Value::Table(fields) => {
+            for (field, inner) in fields.iter_mut() {
+                redact_value(field, inner);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// A warning for each world-readable file with secrets. Group access is a supported way to share a key.
+pub(super) fn readable_files(node_file: &Path, loaded: &Loaded) -> Vec<String> {
+    let config = &loaded.config;
+    let mut files: Vec<PathBuf> = Vec::new();
+    let mut has_secrets = !config.fencing.devices.is_empty()
+        || config.cluster.follows.is_some()
+        || !config.poolers.is_empty()
+        || loaded.dump().contains(redact::MASK);
+    files.extend(config.security.secret_file.clone());
+    files.extend(config.security.pki.as_ref().map(|pki| pki.key.clone()));
+    files.extend(config.http_tls.as_ref().map(|[_, key]| key.clone()));
+    files.extend(
+        config
+            .cluster
+            .follows
+            .as_ref()
+            .and_then(|site| site.tls.get("sslkey"))
+            .map(PathBuf::from),
+    );
+    if let Some(postgres) = &config.postgres {
+        files.extend(postgres.environment_file.clone());
+        for name in ["ssl_key_file", "krb_server_keyfile"] {
+            files.extend(
+                postgres
+                    .parameters
+                    .get(name)
+                    .map(|file| postgres.data_dir.join(file)),
+            );
+        }
+    }
+    for repository in &config.repositories {
+        has_secrets |= repository
+            .s3
+            .as_ref()
+            .is_some_and(|s3| s3.secret_access_key.is_some());
+        files.extend(repository.key_file.clone());
+        files.extend(
+            repository
+                .gcs
+                .as_ref()
+                .and_then(|gcs| gcs.service_account_file.clone()),
+        );
+        files.extend(
+            repository
+                .azure
+                .as_ref()
+                .and_then(|azure| azure.access_key_file.clone()),
+        );
+    }
+    files.extend(has_secrets.then(|| node_file.to_owned()));
+    files.sort();
+    files.dedup();
+    files.retain(|file| {
+        std::fs::metadata(file).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o004 != 0)
+    });
+    let warning = |file: &PathBuf| {
+        format!(
+            "file \"{}\" is world-readable and may contain secrets; restrict it with chmod 600",
+            file.display()
+        )
+    };
+    files.iter().map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{load, parse};
+
+    const PLANTED: &str = r#"
+[node]
+name = "n1"
+state_dir = "/var/lib/pgctl"
+[cluster]
+name = "demo"
+members = [{ name = "n1", peer = "10.0.0.1:7432" }, { name = "n2", peer = "10.0.0.2:7432" }]
+follows = "host=a user=u password=MARKER"
+[security]
+secret_file = "/keys/cluster"
+[http]
+certificate = "/keys/certificate"
+key = "/keys/http"
+[postgres]
+data_dir = "/srv/demo"
+listen = "10.0.0.1:5432"
+environment_file = "/keys/environment"
+hba = ["host all all all ldap ldapbindpasswd=MARKER"]
+parameters = { "app.jwt_secret" = "MARKER", ssl_passphrase_command = "echo MARKER" }
+[poolers]
+pgbouncer = ["host=a user=u password=MARKER"]
+[hooks]
+run = [{ on = ["promotion"], command = ["/bin/notify", "MARKER"] }]
+[fencing]
+devices = [
+  { node = "n1", command = ["/bin/off", "-P", "MARKER"] },
+  { node = "n2", http = { url = "http://pdu/off?token=MARKER", status_url = "http://pdu/?key=MARKER" } },
+]
+[[archive.repositories]]
+name = "far"
+s3 = { bucket = "b", access_key_id = "id", secret_access_key = "MARKER" }
+key_command = ["/bin/echo", "MARKER"]
+[[archive.repositories]]
+name = "near"
+path = "/srv/backups"
+key_file = "/keys/repository"
+"#;
+
+    #[test]
+    fn neither_the_dump_nor_an_error_shows_a_secret() {
+        let dump = parse("node.toml", PLANTED, []).unwrap().dump();
+        assert!(!dump.contains("MARKER") && dump.contains("/keys/http"), "{dump}");
+        for (from, to) in [
+            ("MARKER\"", "MARKER"),
+            ("password=MARKER", "password=a MARKER"),
+            ("host=a user=u password=MARKER", "postgres://u:MARKER%zz@a"),
+            ("host all", "hots all"),
+            ("http://pdu/off", "ftp://u:MARKER@pdu/off"),
+            ("[\"/bin/echo\", \"MARKER\"]", "\"echo MARKER\""),
+            ("[\"host=a user=u password=MARKER\"]", "\"password=MARKER\""),
+        ] {
+            let error = parse("node.toml", &PLANTED.replace(from, to), []).unwrap_err();
+            assert!(!error.to_string().contains("MARKER"), "{error}");
+        }
+    }
+
+    #[test]
+    fn each_world_readable_key_file_gets_a_warning() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = PLANTED.replace("/keys", directory.path().to_str().unwrap());
+        let files = ["node.toml", "cluster", "http", "environment", "repository"]
+            .map(|name| directory.path().join(name));
+        for (mode, expected) in [(0o644, files.len()), (0o640, 0)] {
+            for file in &files {
+                std::fs::write(file, &text).unwrap();
+                std::fs::set_permissions(file, std::fs::Permissions::from_mode(mode)).unwrap();
+            }
+            let summary = load(&files[0], []).unwrap().summary();
+            assert_eq!(summary.matches("world-readable").count(), expected, "{summary}");
+        }
+    }
+}

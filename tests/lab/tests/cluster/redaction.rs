@@ -1,0 +1,104 @@
+//! Secrets reach PostgreSQL, and appear in no output.
+
+use crate::scene::in_sync;
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, sql};
+use serde_json::Value;
+use std::fs::{File, Permissions, read_to_string};
+use std::os::unix::fs::PermissionsExt;
+
+/// No client matches this entry, so the server never contacts the address.
+const ENTRY: &str = "host all nobody 127.0.0.1/32 radius radiusservers=127.0.0.1 radiussecrets=MARKER";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "redaction")
+        .parameter("primary_conninfo", "password=MARKER")
+        .build()?;
+    in_sync(&mut cluster).await?;
+    let hba = format!("postgres.hba={ENTRY}1\n{ENTRY}2");
+    let mut output = cluster
+        .pgctl_ok(&[
+            "config",
+            "set",
+            "-o",
+            "json",
+            &hba,
+            "postgres.app.jwt_secret=MARKER1",
+            "postgres.app.source=postgres://u:MARKER@source/db",
+            "postgres.archive_cleanup_command=true MARKER",
+            "drill_sql=SELECT 'password=MARKER'",
+        ])
+        .await?;
+    let shown: Value = serde_json::from_str(&output)?;
+    let mut settings = shown["settings"].as_array().context("no settings")?.iter();
+    let hba = settings
+        .find(|setting| setting["key"] == "postgres.hba")
+        .context("no entries")?;
+    let reversed: Vec<&str> = hba["value"].as_str().context("no value")?.lines().rev().collect();
+    let reversed = format!("postgres.hba={}", reversed.join("\n"));
+    output += &cluster
+        .pgctl_ok(&["config", "set", &reversed, "postgres.app.jwt_secret=MARKER2"])
+        .await?;
+    let node = cluster.node(&cluster.primary().await?);
+    let entries = read_to_string(node.data_dir()?.join("pg_hba.conf"))?;
+    ensure!(entries.contains(&format!("{ENTRY}2\n{ENTRY}1")), "{entries}");
+    output += &cluster
+        .pgctl_ok(&["config", "rollback", "--yes", &shown["version"].to_string()])
+        .await?;
+    assert_eq!(
+        sql::value(node.pg_address()?, "SHOW app.jwt_secret").await?,
+        "MARKER1"
+    );
+
+    // Each has an error that makes PostgreSQL or the agent quote the value.
+    for invalid in [
+        reversed.replace("host all nobody 127.0.0.1/32", "host all"),
+        "postgres.hba=local all all ldapbindpasswd=MARKER".to_owned(),
+        "postgres.primary_conninfo=password=MARKER".to_owned(),
+    ] {
+        let refused = cluster.pgctl(&["config", "set", &invalid]).await?;
+        ensure!(!refused.status.success(), "{invalid}");
+        output += &String::from_utf8(refused.stderr)?;
+    }
+    for command in [
+        "config show",
+        "config history",
+        "config diff",
+        "events",
+        "audit log",
+        "status",
+        "explain",
+    ] {
+        let arguments: Vec<&str> = command.split(' ').chain(["-o", "json"]).collect();
+        let done = cluster.pgctl(&arguments).await?;
+        ensure!(!done.stdout.is_empty(), "{command}: {done:?}");
+        output += &String::from_utf8(done.stdout)?;
+    }
+    for node in cluster.nodes() {
+        for path in ["/config", "/patroni", "/cluster", "/history", "/metrics"] {
+            output += &node.http(path).await?.body;
+        }
+        output += &read_to_string(node.log_path())?;
+        let audit_log = node.config.node.state_dir.join("audit.log");
+        if audit_log.exists() {
+            output += &read_to_string(audit_log)?;
+        }
+    }
+    let leaks: Vec<&str> = output.lines().filter(|line| line.contains("MARKER")).collect();
+    ensure!(leaks.is_empty(), "{leaks:#?}");
+
+    for command in ["secret new", "access grant ann --role viewer --for 1h"] {
+        let file = File::create(lab.dir().join("redirected"))?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        let status = cluster
+            .pgctl_command()?
+            .args(command.split(' '))
+            .stdout(file.try_clone()?)
+            .status()?;
+        ensure!(status.success(), "{command}");
+        assert_eq!(file.metadata()?.permissions().mode() & 0o777, 0o600, "{command}");
+    }
+    Ok(())
+}
