@@ -1,5 +1,6 @@
 //! Compiles the `.proto` files with protox, a compiler in pure Rust, so that no `protoc` needs to be installed.
 
+mod build_requests;
 mod build_version;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -16,6 +17,20 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={file}");
     }
     let descriptors = protox::compile(files, ["proto"])?;
+    let mut arms = String::new();
+    for file in &descriptors.file {
+        for service in &file.service {
+            for method in &service.method {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                arms.extend(build_requests::arm(
+                    &path,
+                    method.input_type(),
+                    method.server_streaming(),
+                ));
+            }
+        }
+    }
+    build_requests::emit(&arms)?;
     tonic_prost_build::configure()
         // The generated `connect` methods skip TLS. Channels come from `trust::Connector`.
         .build_transport(false)

@@ -145,10 +145,13 @@ impl Agent<'_> {
         let rolling = Late::new(room.waiting_for());
         let upgrading = Late::new(room.waiting_for());
         let admitting = Late::new(room.waiting_for());
-        let visits = Arc::new(Visits::new(
-            &self.config.node.state_dir,
-            self.config.security.secret_file.clone(),
-        ));
+        let visits = Arc::new(
+            Visits::new(
+                &self.config.node.state_dir,
+                self.config.security.secret_file.clone(),
+            )
+            .with_credentials(self.connector.trust.credentials.clone()),
+        );
         let mut tasks = JoinSet::new();
         let services = Server::builder()
             .http2_keepalive_interval(Some(Duration::from_secs(2)))

@@ -13,7 +13,9 @@ const REQUEST_ID_MAX: usize = 64;
 /// What happened, a stable kebab-case id that programs may test, and what to do next.
 #[must_use]
 pub fn refuse(code: Code, id: &str, message: impl Into<String>, next: &str) -> Status {
-    let mut status = Status::new(code, message);
+    let message: String = message.into();
+    // The message travels in an HTTP/2 header. A client treats an oversized header as a lost connection.
+    let mut status = Status::new(code, limits::truncate(&message, limits::TEXT_BYTES));
     // Our ids are kebab-case, so that they always fit.
     if let Ok(value) = MetadataValue::try_from(id) {
         status.metadata_mut().insert(ID, value);

@@ -96,19 +96,35 @@ impl Output {
 }
 
 impl MakeWriter<'_> for Output {
-    type Writer = Lines<Stderr>;
+    type Writer = OneLine<Lines<Stderr>>;
 
-    fn make_writer(&self) -> Lines<Stderr> {
-        self.lines(INFO)
+    fn make_writer(&self) -> Self::Writer {
+        OneLine(self.lines(INFO))
     }
 
-    fn make_writer_for(&self, event: &Metadata<'_>) -> Lines<Stderr> {
-        self.lines(match *event.level() {
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self::Writer {
+        OneLine(self.lines(match *event.level() {
             Level::ERROR => ERROR,
             Level::WARN => WARNING,
             Level::INFO => INFO,
             _ => DEBUG,
-        })
+        }))
+    }
+}
+
+/// Keeps each log event on one line. The formatter writes an event in a single call.
+struct OneLine<W>(W);
+
+impl<W: Write> Write for OneLine<W> {
+    fn write(&mut self, event: &[u8]) -> std::io::Result<usize> {
+        let mut line = limits::one_line(String::from_utf8_lossy(event).trim_end_matches('\n'));
+        line.push('\n');
+        self.0.write_all(line.as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        self.0.flush()
     }
 }
 
@@ -154,6 +170,13 @@ mod tests {
     #[test]
     fn the_journal_reads_a_priority_before_each_line() {
         assert_eq!(written(ERROR, "a\nb\n"), "<3>a\n<3>b\n");
+    }
+
+    #[test]
+    fn a_log_event_is_one_line() {
+        let mut log = OneLine(Vec::<u8>::new());
+        log.write_all(b"paused: a\nb\n").expect("written");
+        assert_eq!(log.0, b"paused: a\\nb\n");
     }
 
     #[test]

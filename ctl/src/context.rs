@@ -107,7 +107,7 @@ pub fn load(cluster: Option<&str>) -> Result<Option<Context>, Failure> {
 pub fn load_all() -> Result<Option<Contexts>, Failure> {
     let path = path()?;
     let shown = path.display();
-    match std::fs::read_to_string(&path) {
+    match limits::read_to_string(&path) {
         Ok(text) => toml::from_str(&text).map(Some).map_err(|error| {
             Failure::usage(format!(
                 "invalid context file \"{shown}\": {}; correct the file, or remove it and run \"pgctl context set\"",
@@ -156,7 +156,7 @@ pub fn endpoints(given: Option<&str>, cluster: Option<&str>) -> Result<Vec<Strin
 
 /// What the agent has written; the usual port of this machine where there is nothing of use.
 fn of_this_machine(file: &Path) -> Vec<String> {
-    std::fs::read_to_string(file)
+    limits::read_to_string(file)
         .ok()
         .and_then(|text| parse(text.trim().split(',')).ok())
         .unwrap_or_else(|| vec![format!("127.0.0.1:{DEFAULT_PORT}")])

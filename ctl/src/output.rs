@@ -24,6 +24,28 @@ pub fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     write(&plain(text.as_ref()))
 }
 
+/// Writes exactly one line, whatever names or reasons `text` contains.
+pub fn one_line(text: impl AsRef<str>) -> Result<(), Failure> {
+    line(limits::one_line(text.as_ref()))
+}
+
+/// Reports a completed step. With JSON output, the text goes to standard error.
+pub fn step(format: Format, text: impl AsRef<str>) -> Result<(), Failure> {
+    if format == Format::Table {
+        return one_line(text);
+    }
+    eprintln!("{}", limits::one_line(text.as_ref()));
+    Ok(())
+}
+
+/// Prints the JSON result of a command that reports through [`step`].
+pub fn changed(format: Format, changed: bool) -> Result<(), Failure> {
+    match format {
+        Format::Json => json(&proto::control::Change { changed }),
+        Format::Table => Ok(()),
+    }
+}
+
 /// Clears the terminal, to write on it anew.
 pub fn clear_screen() -> Result<(), Failure> {
     // Home, and clear to the end of the screen.
@@ -81,7 +103,7 @@ pub fn in_columns(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>
         .load_style(presets::NOTHING)
         .set_header(headings.iter().copied());
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.iter().map(|cell| limits::one_line(cell)).collect::<Vec<_>>());
     }
     // The left padding of the first column, and what pads the last one, are noise.
     let text = table.to_string();
@@ -202,6 +224,12 @@ mod tests {
         ] {
             assert_eq!(bytes(count), text);
         }
+    }
+
+    #[test]
+    fn a_line_break_in_a_cell_adds_no_row() {
+        let table = in_columns(&["TAGS"], [vec!["a\nb".to_owned()]]);
+        assert_eq!(table.lines().count(), 2, "{table}");
     }
 
     proptest! {

@@ -15,6 +15,9 @@ use trust::{Connector, Trust};
 /// A client of one agent.
 pub type Client = ControlClient<Channel>;
 
+/// Released agents stored text of any size, which must remain readable.
+const RESPONSE_BYTES: usize = 256 << 20;
+
 /// How long a connection may take to come about.
 const CONNECT: Duration = Duration::from_millis(1_500);
 
@@ -99,8 +102,10 @@ impl Session {
         intent: Intent,
         ask: impl AsyncFn(Client) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        self.call_over(intent, async |channel| ask(Client::new(channel)).await)
-            .await
+        self.call_over(intent, async |channel| {
+            ask(Client::new(channel).max_decoding_message_size(RESPONSE_BYTES)).await
+        })
+        .await
     }
 
     /// The same for other services than the first: over the bare connection.
@@ -161,7 +166,7 @@ impl Session {
         opened: &mut bool,
     ) -> Result<Result<Progress, Missed>, Failure> {
         let client = match self.connect(endpoint).await {
-            Ok(channel) => Client::new(channel),
+            Ok(channel) => Client::new(channel).max_decoding_message_size(RESPONSE_BYTES),
             Err(text) => return Ok(Err(Missed::NotSent(text))),
         };
         let stream = match tokio::time::timeout(self.timeout, open(client)).await {

@@ -33,3 +33,20 @@ pub mod rollout {
 pub mod upgrade {
     tonic::include_proto!("pgctl.upgrade.v1");
 }
+
+/// The request of any RPC that users call.
+pub struct DecodedRequest {
+    pub fields: serde_json::Value,
+    /// Whether the response is a stream.
+    pub streams: bool,
+}
+
+fn decode<M: prost::Message + Default + serde::Serialize>(
+    message: &[u8],
+    streams: bool,
+) -> Option<DecodedRequest> {
+    let fields = serde_json::to_value(M::decode(message).ok()?).ok()?;
+    Some(DecodedRequest { fields, streams })
+}
+
+include!(concat!(env!("OUT_DIR"), "/requests.rs"));

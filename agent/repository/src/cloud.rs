@@ -81,7 +81,7 @@ fn microsoft(azure: &crate::bucket::Azure, within: Duration) -> Result<Arc<dyn O
         builder = builder.with_endpoint(endpoint.clone());
     }
     if let Some(file) = &azure.access_key_file {
-        let key = std::fs::read_to_string(file).map_err(|error| {
+        let key = limits::read_to_string(file).map_err(|error| {
             format!(
                 "could not read azure.access_key_file \"{}\": {error}",
                 file.display()

@@ -37,8 +37,10 @@ pub(crate) fn wrap(operators: &Secret, data: &Secret, name: &str) -> Result<Vec<
 /// The operator's key; `None` where the repository is not to be encrypted.
 pub(crate) async fn operators(config: &RepositoryConfig) -> Result<Option<Secret>, String> {
     let text = if let Some(file) = &config.key_file {
-        tokio::fs::read_to_string(file)
+        let path = file.clone();
+        tokio::task::spawn_blocking(move || limits::read_to_string(path))
             .await
+            .unwrap_or_else(|error| Err(std::io::Error::other(error)))
             .map_err(|error| format!("could not read key_file \"{}\": {error}", file.display()))?
     } else if let Some(variable) = &config.key_variable {
         std::env::var(variable)

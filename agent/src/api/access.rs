@@ -36,10 +36,15 @@ pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
     }
 }
 
-/// What somebody asks for, if it makes sense.
-pub fn change(asked: &wire::ChangeAccessRequest) -> Result<AccessChange, Status> {
+/// Validates a request. Without a cluster secret, an external CA issues the certificates, for any DNS name.
+pub fn change(asked: &wire::ChangeAccessRequest, has_secret: bool) -> Result<AccessChange, Status> {
     let wrong = |found: String, next: &str| Err(refuse(Code::InvalidArgument, "no-such-access", found, next));
-    if asked.name.is_empty() || asked.name.len() > 40 {
+    let in_dns_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
+    let possible = match has_secret {
+        true => trust::is_credential_name(&asked.name),
+        false => (1..=253).contains(&asked.name.len()) && asked.name.chars().all(in_dns_name),
+    };
+    if !possible {
         return wrong(
             format!("invalid credential name {:?}", asked.name),
             "List the credentials with \"pgctl access list\".",
@@ -114,7 +119,7 @@ pub async fn audit(visits: &Arc<Visits>, asked: wire::GetAuditRequest) -> Result
         most => most.min(MOST),
     };
     let visits = visits.clone();
-    let reading = tokio::task::spawn_blocking(move || visits.since(asked.since_unix_ms, most));
+    let reading = tokio::task::spawn_blocking(move || visits.log.since(asked.since_unix_ms, most));
     let read = reading
         .await
         .unwrap_or_else(|error| Err(std::io::Error::other(error)));
@@ -131,8 +136,9 @@ pub async fn audit(visits: &Arc<Visits>, asked: wire::GetAuditRequest) -> Result
         by: visit.by,
         from: visit.from,
         method: visit.method,
-        what: visit.what,
-        outcome: visit.outcome,
+        arguments: visit.arguments,
+        what: agent_core::redact::record(&visit.what),
+        outcome: agent_core::redact::text(&visit.outcome),
     });
     Ok(wire::Audit {
         visits: visits.collect(),

@@ -1,9 +1,13 @@
-//! Who may call what. What is more than a look is written to the log, with who asked for it.
+//! Checks the credential, role and size of each request, and writes its audit record.
 
+use super::audit_log::{AuditRecord, STARTED};
 use super::refusal::refuse;
 use super::visits::{Told, Visits};
+use super::{arguments, revocation};
 use crate::links::Visitor;
+use agent_core::redact;
 use futures::future::BoxFuture;
+use http_body_util::Full;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -14,7 +18,12 @@ use tonic::server::NamedService;
 use tonic::{Code, Status};
 use trust::Role;
 
-/// A gRPC service behind that question.
+/// The maximum size of the arguments, and of the change, in an audit record.
+const RECORDED_BYTES: usize = 16 << 10;
+/// Smaller, so that denied requests cannot quickly displace other records.
+const DENIED_RECORDED_BYTES: usize = 1 << 10;
+
+/// A gRPC service behind these checks.
 #[derive(Clone)]
 pub struct Authorised<S> {
     service: S,
@@ -36,7 +45,10 @@ impl<S: NamedService> NamedService for Authorised<S> {
 
 impl<S> Service<http::Request<Body>> for Authorised<S>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
     S::Future: Send + 'static,
 {
     type Response = http::Response<Body>;
@@ -48,7 +60,6 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let (needed, method) = needed(request.uri().path());
         let Some(visitor) = request.extensions().get::<Visitor>().cloned() else {
             let unknown = refuse(
                 Code::Unauthenticated,
@@ -58,50 +69,111 @@ where
             );
             return Box::pin(std::future::ready(Ok(unknown.into_http())));
         };
+        if visitor.caller.role == Role::Agent && needed(request.uri().path()).0 == Role::Agent {
+            return Box::pin(self.service.call(request));
+        }
+        // Take the instance for which `poll_ready` succeeded.
+        let spare = self.service.clone();
+        let mut service = std::mem::replace(&mut self.service, spare);
         let visits = self.visits.clone();
-        let changes = matches!(needed, Role::Joiner | Role::Operator | Role::Admin);
-        let refused = if visits.is_revoked(&visitor.caller) {
-            Some(revoked(&visitor, &method))
-        } else if !may(visitor.caller.role, needed) {
-            Some(refusal(&visitor, needed, &method))
-        } else {
-            let too_many = changes && !visits.has_patience_with(&visitor, Instant::now());
-            too_many.then(too_often)
-        };
-        if let Some(refused) = refused {
-            return Box::pin(async move {
-                // Whoever asks without end must not push everything else out of what is written down.
-                if visits.has_patience_with(&visitor, Instant::now()) {
-                    let outcome = refused.message().to_owned();
-                    note(visits, visitor, method, String::new(), outcome).await;
-                }
-                Ok(refused.into_http())
-            });
-        }
-        let answer = self.service.call(request);
-        if !changes {
-            return Box::pin(answer);
-        }
         Box::pin(async move {
-            let answer = answer.await?;
-            // A refusal comes with the head of the answer. What comes of the rest is told by the cluster's events.
-            let refused =
-                Status::from_header_map(answer.headers()).filter(|status| status.code() != Code::Ok);
-            let outcome = refused.map_or_else(|| "taken".to_owned(), |status| status.message().to_owned());
-            let what = answer.extensions().get::<Told>().map(|told| told.0.clone());
-            let what = what.unwrap_or_default();
-            tracing::info!(method, by = %visitor.caller, from = %visitor.from, what, outcome, "API request");
-            note(visits, visitor, method, what, outcome).await;
-            Ok(answer)
+            let (request, call) = match admit(visits, visitor, request).await {
+                Ok(admitted) => admitted,
+                Err(status) => return Ok(status.into_http()),
+            };
+            let response = service.call(request).await?;
+            Ok(call.finish(response).await)
         })
     }
 }
 
-/// Whoever has asked hears of it when it is written down.
-async fn note(visits: Arc<Visits>, visitor: Visitor, method: String, what: String, outcome: String) {
-    let writing = tokio::task::spawn_blocking(move || visits.note(&visitor, &method, what, &outcome));
-    // It can only fail while the agent ends.
-    let _ = writing.await;
+/// An accepted request.
+struct Call {
+    visits: Arc<Visits>,
+    visitor: Visitor,
+    streams: bool,
+    /// `None` for a read-only request.
+    record: Option<AuditRecord>,
+}
+
+async fn admit(
+    visits: Arc<Visits>,
+    visitor: Visitor,
+    request: http::Request<Body>,
+) -> Result<(http::Request<Body>, Call), Status> {
+    let (head, body) = request.into_parts();
+    let (needed, method) = needed(head.uri.path());
+    let changes = needed != Role::Viewer;
+    let permitted = may(visitor.caller.role, needed);
+    let trusted = permitted && !visits.is_revoked(&visitor.caller);
+    let read = arguments::read(head.uri.path(), body, trusted).await;
+    // Verify after reading: a client can delay the body until its credential has expired.
+    let checked = visits.verify(&visitor.caller).and_then(|()| {
+        if !permitted {
+            return Err(refusal(&visitor, needed, &method));
+        }
+        let (bytes, decoded) = read.as_ref().map_err(Status::clone)?;
+        arguments::check_sizes(&method, "", &decoded.fields)?;
+        if changes && !visits.has_patience_with(&visitor, Instant::now()) {
+            return Err(too_often());
+        }
+        Ok((bytes.clone(), decoded.streams))
+    });
+    let (recorded, outcome, limit) = match &checked {
+        Ok(_) => (changes, STARTED, RECORDED_BYTES),
+        Err(status) => (
+            visits.has_patience_with(&visitor, Instant::now()),
+            status.message(),
+            DENIED_RECORDED_BYTES,
+        ),
+    };
+    let record = recorded.then(|| {
+        let fields = read.map(|(_, decoded)| arguments::for_audit(decoded.fields));
+        AuditRecord {
+            id: Some(uuid::Uuid::new_v4().to_string()),
+            at_unix_ms: crate::wall_time::stamp().0,
+            by: visitor.caller.to_string(),
+            from: visitor.from.ip().to_string(),
+            method,
+            arguments: limits::truncate(&fields.unwrap_or_default(), limit),
+            what: String::new(),
+            outcome: outcome.to_owned(),
+        }
+    });
+    if let Some(record) = &record {
+        visits.log.write(record.clone()).await;
+    }
+    let (bytes, streams) = checked?;
+    let request = http::Request::from_parts(head, Body::new(Full::new(bytes)));
+    Ok((
+        request,
+        Call {
+            visits,
+            visitor,
+            streams,
+            record,
+        },
+    ))
+}
+
+impl Call {
+    async fn finish(self, response: http::Response<Body>) -> http::Response<Body> {
+        // A refusal is in the headers. The cluster's events report the result of a streamed operation.
+        let refused = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
+        let changes = self.record.is_some();
+        if let Some(mut record) = self.record {
+            record.outcome = redact::text(refused.as_ref().map_or("taken", Status::message));
+            if let Some(told) = response.extensions().get::<Told>() {
+                record.what = limits::truncate(&redact::record(&told.0), RECORDED_BYTES);
+            }
+            self.visits.log.write(record).await;
+        }
+        if !self.streams || refused.is_some() {
+            return response;
+        }
+        let (visits, caller) = (self.visits, self.visitor.caller);
+        response.map(|body| revocation::while_valid(body, visits, caller, changes))
+    }
 }
 
 fn too_often() -> Status {
@@ -110,16 +182,6 @@ fn too_often() -> Status {
         "too-often",
         "rate limit exceeded: more than 100 change requests from this client in a short time",
         "Retry in a few seconds. Check \"pgctl audit log\" for a program that repeats requests.",
-    )
-}
-
-fn revoked(visitor: &Visitor, method: &str) -> Status {
-    tracing::warn!(method, by = %visitor.caller, from = %visitor.from, "request rejected: credential was revoked");
-    refuse(
-        Code::PermissionDenied,
-        "access-revoked",
-        "credential was revoked",
-        "Request a new credential from an administrator who can read the cluster secret.",
     )
 }
 
@@ -184,7 +246,7 @@ fn needed(path: &str) -> (Role, String) {
         | ("pgctl.upgrade.v1.Upgrade", "Start" | "Direct") => Role::Admin,
         _ => Role::Agent,
     };
-    (role, method.to_owned())
+    (role, limits::truncate(method, 100))
 }
 
 #[cfg(test)]
@@ -229,6 +291,7 @@ mod tests {
             let (role, method) = needed(&path);
             let expected = among_agents.contains(&method.as_str());
             assert_eq!(role == Role::Agent, expected, "{path} needs {role}");
+            assert!(expected || proto::decode_request(&path, &[]).is_some(), "{path}");
         }
         for path in ["peer", "supervision"].into_iter().flat_map(proto) {
             assert_eq!(needed(&path).0, Role::Agent, "{path}");

@@ -4,6 +4,8 @@
 
 mod access;
 mod admit;
+mod arguments;
+mod audit_log;
 mod authorise;
 pub mod control;
 mod control_service;
@@ -17,6 +19,7 @@ mod own_server;
 mod progress;
 mod refusal;
 mod restarts;
+mod revocation;
 mod settings;
 mod site;
 mod telling;

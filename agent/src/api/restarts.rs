@@ -26,7 +26,7 @@ pub(super) fn command(
         if let (Some(pause), 0) = (&state.pause, asked.due_unix_ms) {
             return Err(refusal::conflict(
                 "paused",
-                format!("automation is paused: {}", pause.reason),
+                format!("automation is paused: {}", limits::one_line(&pause.reason)),
                 "Run \"pgctl resume\" first. Servers are not started while the cluster is paused.",
             ));
         }

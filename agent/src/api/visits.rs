@@ -1,44 +1,25 @@
-//! What people ask of this agent: whose access counts, and what is written down of it.
-//!
-//! What is more than a look is a line of `audit.log` in the agent's state directory, whatever comes of it. A file of that size is kept beside
-//! the newest one.
+//! State that all requests share: credential checks, the rate limit and the audit log.
 
+use super::audit_log::AuditLog;
+use super::refusal::refuse;
 use crate::links::Visitor;
 use crate::ports::Consensus;
 use agent_core::cluster::{Accesses, Command};
 use proto::control as wire;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 use tokio::sync::watch;
-use trust::Caller;
+use tonic::{Code, Status};
+use trust::{Caller, Credentials};
 
-const LARGEST: u64 = 8 << 20;
 /// So many changes somebody may ask for at once, and so many more each second.
 const AT_ONCE: f64 = 100.0;
 const A_SECOND: f64 = 5.0;
 /// So many are counted; whoever has asked for nothing lately is forgotten.
 const COUNTED: usize = 1_000;
-
-/// A request that was more than a look.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Visit {
-    pub at_unix_ms: u64,
-    pub by: String,
-    pub from: String,
-    pub method: String,
-    /// What it was about: the command that came of it, or what has changed.
-    #[serde(default)]
-    pub what: String,
-    /// `taken`, or why it was refused.
-    pub outcome: String,
-}
 
 /// What a request was about, as the service that has answered it says.
 #[derive(Debug, Clone)]
@@ -107,12 +88,12 @@ fn without_passwords(value: &mut Value) {
 }
 
 pub struct Visits {
-    path: PathBuf,
+    pub(super) log: AuditLog,
+    credentials: Option<Arc<Credentials>>,
     secret_file: Option<PathBuf>,
-    revoked: Mutex<BTreeMap<String, u64>>,
+    accesses: Mutex<Accesses>,
     /// What each may ask for still, and when that was.
     left: Mutex<BTreeMap<String, (f64, Instant)>>,
-    writing: Mutex<()>,
 }
 
 impl Visits {
@@ -121,18 +102,24 @@ impl Visits {
     pub fn new(state_dir: &Path, secret_file: Option<PathBuf>) -> Visits {
         Visits {
             secret_file,
-            path: state_dir.join("audit.log"),
-            revoked: Mutex::default(),
+            log: AuditLog::new(state_dir),
+            credentials: None,
+            accesses: Mutex::default(),
             left: Mutex::default(),
-            writing: Mutex::default(),
         }
+    }
+
+    /// Sets the agent's credentials, against which connected users are verified again.
+    #[must_use]
+    pub fn with_credentials(self, credentials: Option<Arc<Credentials>>) -> Visits {
+        Visits { credentials, ..self }
     }
 
     pub(super) fn secret_file(&self) -> Option<&Path> {
         self.secret_file.as_deref()
     }
 
-    /// Whoever's access is taken back is refused from the next request on. Runs until `stop` says so.
+    /// Tracks the cluster's revocations until `stop` is set.
     pub async fn keep_in_step(
         self: Arc<Self>,
         consensus: Arc<dyn Consensus>,
@@ -149,18 +136,35 @@ impl Visits {
     }
 
     /// Goes by what the cluster says from now on.
-    fn follow(&self, accesses: &Accesses) {
-        let revoked = accesses.revoked.iter().map(|(name, at)| (name.clone(), at.0));
-        *self.revoked.lock().unwrap_or_else(PoisonError::into_inner) = revoked.collect();
+    pub(super) fn follow(&self, accesses: &Accesses) {
+        self.accesses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone_from(accesses);
     }
 
-    /// Whether somebody's access was taken back after it was granted. Who has the secret has a new one each time.
-    #[must_use]
-    pub fn is_revoked(&self, caller: &Caller) -> bool {
-        let revoked = self.revoked.lock().unwrap_or_else(PoisonError::into_inner);
-        let name = caller.name.as_ref();
-        name.and_then(|name| revoked.get(name))
-            .is_some_and(|at| caller.granted_ms <= *at)
+    pub(super) fn is_revoked(&self, caller: &Caller) -> bool {
+        let accesses = self.accesses.lock().unwrap_or_else(PoisonError::into_inner);
+        super::revocation::is_revoked(&accesses, caller)
+    }
+
+    /// Fails if the caller's credential was revoked, has expired, or comes from a removed secret or CA.
+    pub(super) fn verify(&self, caller: &Caller) -> Result<(), Status> {
+        const HINT: &str = "Request a new credential from an administrator.";
+        if self.is_revoked(caller) {
+            return Err(refuse(
+                Code::PermissionDenied,
+                "access-revoked",
+                "credential was revoked",
+                HINT,
+            ));
+        }
+        let Some(credentials) = &self.credentials else {
+            return Ok(());
+        };
+        credentials
+            .verify(caller, crate::wall_time::stamp().0)
+            .map_err(|error| refuse(Code::Unauthenticated, "access-expired", error.to_string(), HINT))
     }
 
     /// Whether somebody may ask for one more change now: a program that has gone wild must not fill the log of the cluster.
@@ -180,59 +184,6 @@ impl Visits {
         left.insert(who, (if may { has - 1.0 } else { has }, now));
         may
     }
-
-    /// Writes a request down. Blocks on the disk.
-    pub fn note(&self, visitor: &Visitor, method: &str, what: String, outcome: &str) {
-        let visit = Visit {
-            at_unix_ms: crate::wall_time::stamp().0,
-            by: visitor.caller.to_string(),
-            from: visitor.from.ip().to_string(),
-            method: method.to_owned(),
-            what,
-            outcome: outcome.to_owned(),
-        };
-        if let Err(error) = self.append(&visit) {
-            tracing::error!(%error, file = %self.path.display(), "could not write to the audit log; the request is recorded only in this log");
-        }
-    }
-
-    fn append(&self, visit: &Visit) -> std::io::Result<()> {
-        let _one_writer = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        if std::fs::metadata(&self.path).is_ok_and(|file| file.len() >= LARGEST) {
-            std::fs::rename(&self.path, self.former())?;
-        }
-        let mut line = serde_json::to_vec(visit)?;
-        line.push(b'\n');
-        let mut options = OpenOptions::new();
-        let mut file = options.append(true).create(true).mode(0o600).open(&self.path)?;
-        file.write_all(&line)
-    }
-
-    fn former(&self) -> PathBuf {
-        self.path.with_extension("log.1")
-    }
-
-    /// The newest `most` requests since then, oldest first. Blocks on the disk.
-    ///
-    /// # Errors
-    /// A file is there and cannot be read.
-    pub fn since(&self, unix_ms: u64, most: usize) -> std::io::Result<Vec<Visit>> {
-        let mut found = Vec::new();
-        for path in [self.former(), self.path.clone()] {
-            let file = match std::fs::File::open(&path) {
-                Ok(file) => file,
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(error),
-            };
-            for line in BufReader::new(file).lines() {
-                // The last line of an agent that was killed may be half of one.
-                let visit = serde_json::from_str::<Visit>(&line?).ok();
-                found.extend(visit.filter(|visit| visit.at_unix_ms >= unix_ms));
-            }
-        }
-        let too_many = found.len().saturating_sub(most);
-        Ok(found.split_off(too_many))
-    }
 }
 
 #[cfg(test)]
@@ -250,6 +201,8 @@ mod tests {
                 role: Role::Operator,
                 name: Some("ann".to_owned()),
                 granted_ms,
+                not_before_ms: None,
+                chain: Vec::new(),
             },
             from: "10.0.0.9:4711".parse().expect("an address"),
         }
@@ -331,25 +284,5 @@ mod tests {
         };
         assert!(visits.has_patience_with(&bert, now));
         assert!(visits.has_patience_with(&ann(1), now + Duration::from_secs(1)));
-    }
-
-    #[test]
-    fn requests_are_read_back_and_half_a_line_harms_nobody() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let visits = Visits::new(folder.path(), None);
-        assert!(visits.since(0, 10).expect("there is none").is_empty());
-        for method in ["Pause", "Resume", "Switchover"] {
-            visits.note(&ann(1), method, String::new(), "taken");
-        }
-        let mut file = OpenOptions::new()
-            .append(true)
-            .open(folder.path().join("audit.log"))
-            .expect("it is there");
-        file.write_all(b"{\"at_un").expect("room");
-        let newest = visits.since(0, 2).expect("readable");
-        let methods: Vec<&str> = newest.iter().map(|visit| visit.method.as_str()).collect();
-        assert_eq!(methods, ["Resume", "Switchover"]);
-        assert_eq!(newest[0].by, "ann (operator)");
-        assert!(visits.since(u64::MAX, 2).expect("readable").is_empty());
     }
 }

@@ -48,7 +48,7 @@ impl DriverServer {
             return Err(format!(
                 "automation is paused ({}), so the server would not be started again; run \"pgctl \
                  resume\" first",
-                pause.reason
+                limits::one_line(&pause.reason)
             ));
         }
         match &node.desk().job {

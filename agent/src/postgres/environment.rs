@@ -25,7 +25,7 @@ impl Environment {
         let Some(path) = path else {
             return Ok(Environment::default());
         };
-        let text = std::fs::read_to_string(path).map_err(PgError::file("read", path))?;
+        let text = limits::read_to_string(path).map_err(PgError::file("read", path))?;
         parse(&text).map_err(|error| PgError::Setting {
             name: "environment_file".to_owned(),
             why: format!("in file \"{}\", {error}", path.display()),

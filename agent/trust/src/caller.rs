@@ -53,6 +53,10 @@ pub struct Caller {
     pub name: Option<String>,
     /// When a person's access was granted, milliseconds since 1970; 0 where it does not say.
     pub granted_ms: u64,
+    /// The start of the certificate's validity period, in milliseconds since 1970.
+    pub not_before_ms: Option<u64>,
+    /// The certificates that a user presented. Empty for agents.
+    pub chain: Vec<CertificateDer<'static>>,
 }
 
 /// Below this name our certificates name their owners. No name server knows it, so that none can stand in for them.
@@ -70,6 +74,8 @@ impl Caller {
             role: Role::Agent,
             name: Some("somebody without the secret".to_owned()),
             granted_ms: 0,
+            not_before_ms: None,
+            chain: Vec::new(),
         }
     }
 
@@ -90,12 +96,17 @@ impl Caller {
 
     /// Whose certificate it is; it has been verified. `None` if it names nobody.
     pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Caller> {
+        let not_before_ms = crate::not_before::unix_ms(certificate);
         let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
         let mut names = certificate.valid_dns_names();
         let granted = |name: &str| name.strip_suffix(ZONE)?.strip_suffix(GRANTED)?.parse().ok();
         let granted_ms = names.find_map(granted).unwrap_or_default();
         let caller = certificate.valid_dns_names().find_map(Caller::of_name)?;
-        Some(Caller { granted_ms, ..caller })
+        Some(Caller {
+            granted_ms,
+            not_before_ms,
+            ..caller
+        })
     }
 
     fn of_name(name: &str) -> Option<Caller> {
@@ -104,6 +115,8 @@ impl Caller {
                 role: Role::Agent,
                 name: None,
                 granted_ms: 0,
+                not_before_ms: None,
+                chain: Vec::new(),
             });
         }
         let (person, role) = name.strip_suffix(ZONE)?.rsplit_once('.')?;
@@ -111,6 +124,8 @@ impl Caller {
             role: Role::granted(role)?,
             name: Some(person.to_owned()),
             granted_ms: 0,
+            not_before_ms: None,
+            chain: Vec::new(),
         })
     }
 }

@@ -6,14 +6,14 @@ use crate::grant::Grant;
 use crate::pem::{Stamp, certificates, private_key, stamp};
 use crate::{Role, Secret, ServerCertificate, TrustError};
 use rustls::crypto::ring::default_provider;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
@@ -67,6 +67,7 @@ pub struct Credentials {
 struct Loaded {
     stamps: Vec<Stamp>,
     client: Arc<ClientConfig>,
+    roots: Arc<RootCertStore>,
     /// `None` for people: nobody connects to them.
     server: Option<Arc<ServerConfig>>,
     /// Those in the file; with an access that was granted, none.
@@ -133,9 +134,36 @@ impl Credentials {
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let certificates = stream.get_ref().1.peer_certificates();
         let caller = certificates.and_then(|chain| Caller::of(chain.first()?));
-        let caller =
+        let mut caller =
             caller.ok_or_else(|| io::Error::other("client certificate contains no pgctl identity"))?;
+        if caller.role != Role::Agent {
+            caller.chain = certificates.unwrap_or_default().to_vec();
+        }
         Ok((stream, caller))
+    }
+
+    /// Repeats the handshake's verification for a connected user, with the current CAs and the given time.
+    /// Agents are exempt: their connections must survive certificate renewal and secret rotation.
+    ///
+    /// # Errors
+    /// The user could no longer open a new connection.
+    pub fn verify(&self, caller: &Caller, unix_ms: u64) -> Result<(), TrustError> {
+        if caller.role == Role::Agent {
+            return Ok(());
+        }
+        let (own, intermediates) = caller.chain.split_first().ok_or(TrustError::Untrusted)?;
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(self.loaded().roots, Arc::new(default_provider()))
+                .build()
+                .map_err(|_| TrustError::Untrusted)?;
+        let now = UnixTime::since_unix_epoch(Duration::from_millis(unix_ms));
+        match verifier.verify_client_cert(own, intermediates, now) {
+            Ok(_) => Ok(()),
+            Err(rustls::Error::InvalidCertificate(
+                CertificateError::Expired | CertificateError::ExpiredContext { .. },
+            )) => Err(TrustError::Expired),
+            Err(_) => Err(TrustError::Untrusted),
+        }
     }
 
     /// A new certificate for a PostgreSQL server that is reached by these names and addresses; `None` for who has no secret.
@@ -190,6 +218,7 @@ impl Loaded {
                 stamps,
                 client,
                 server: None,
+                roots: roots(&grant.authorities)?,
                 secrets: Vec::new(),
             });
         }
@@ -217,6 +246,7 @@ impl Loaded {
             stamps,
             client: client_config(&roots, vec![certificate], key)?,
             server,
+            roots,
             secrets,
         })
     }
@@ -241,6 +271,7 @@ impl Loaded {
             stamps,
             server: Some(server_config(&roots, chain.clone(), key.clone_key())?),
             client: client_config(&roots, chain, key)?,
+            roots,
             secrets: Vec::new(),
         })
     }
@@ -278,7 +309,7 @@ pub fn authorities_of_servers(file: &Path) -> Result<String, TrustError> {
 }
 
 fn text_of(file: &Path) -> Result<String, TrustError> {
-    fs::read_to_string(file).map_err(|error| TrustError::Unreadable {
+    limits::read_to_string(file).map_err(|error| TrustError::Unreadable {
         file: file.display().to_string(),
         error,
     })

@@ -22,11 +22,7 @@ pub(crate) struct Grant {
 /// # Errors
 /// The secret cannot be used, or `name` can be nobody's.
 pub fn grant(secret: &Path, name: &str, role: Role, until: SystemTime) -> Result<String, TrustError> {
-    let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    let fits =
-        name.len() <= 40 && name.chars().all(plain) && edge(name.chars().next()) && edge(name.chars().last());
-    if !fits || !Role::GRANTED.contains(&role) {
+    if !is_credential_name(name) || !Role::GRANTED.contains(&role) {
         return Err(TrustError::Name(name.to_owned()));
     }
     let secrets = secrets_in(secret)?;
@@ -42,6 +38,15 @@ pub fn grant(secret: &Path, name: &str, role: Role, until: SystemTime) -> Result
         file += &authority.certificate().pem();
     }
     Ok(file)
+}
+
+/// Whether a credential issued from a cluster secret can have this name.
+#[must_use]
+pub fn is_credential_name(name: &str) -> bool {
+    let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+
+    name.len() <= 40 && name.chars().all(plain) && edge(name.chars().next()) && edge(name.chars().last())
 }
 
 impl Grant {

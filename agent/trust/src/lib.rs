@@ -10,6 +10,7 @@ mod connector;
 mod credentials;
 mod door;
 mod grant;
+mod not_before;
 mod pem;
 mod secret;
 mod servers;
@@ -20,7 +21,7 @@ pub use caller::{Caller, Role};
 pub use connector::{Connector, Dial, SystemResolver};
 pub use credentials::{Credentials, Pki, Who, authorities_of_servers, first_secret};
 pub use door::{Door, Visit};
-pub use grant::grant;
+pub use grant::{grant, is_credential_name};
 pub use secret::Secret;
 pub use servers::ServerCertificate;
 pub use stream::Stream;
@@ -43,6 +44,10 @@ pub enum TrustError {
          or digit at both ends"
     )]
     Name(String),
+    #[error("credential has expired")]
+    Expired,
+    #[error("credential is no longer valid under the current cluster secret or CA")]
+    Untrusted,
     #[error("could not obtain random numbers from the operating system")]
     Random,
     #[error("could not create certificate: {0}")]

@@ -34,7 +34,7 @@ pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TrustEr
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, TrustError> {
-    fs::read(file).map_err(|error| unusable(file, &error.to_string()))
+    limits::read(file).map_err(|error| unusable(file, &error.to_string()))
 }
 
 fn unusable(file: &Path, why: &str) -> TrustError {

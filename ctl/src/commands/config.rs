@@ -177,16 +177,18 @@ async fn show(frame: &Frame, doc: bool) -> Result<(), Failure> {
         return output::json(&settings);
     }
     output::line(format!("version {}", settings.version))?;
-    let rows = settings.settings.iter().map(|setting| {
+    let rows = settings.settings.iter().flat_map(|setting| {
+        // Each entry of `postgres.hba` and `postgres.ident` gets its own row.
+        let mut entries = setting.value.lines();
         let mut row = vec![
             setting.key.clone(),
-            setting.value.clone(),
+            entries.next().unwrap_or_default().to_owned(),
             setting.default.clone(),
         ];
         if doc {
             row.extend([setting.allowed.clone(), setting.doc.clone()]);
         }
-        row
+        std::iter::once(row).chain(entries.map(|entry| vec![String::new(), entry.to_owned()]))
     });
     let headings = ["KEY", "VALUE", "DEFAULT", "ALLOWED", "DESCRIPTION"];
     output::table(if doc { &headings } else { &headings[..3] }, rows)
@@ -200,7 +202,7 @@ fn read_value(key: &str, text: &str) -> Result<String, Failure> {
     let Some(file) = text.strip_prefix('@') else {
         return Ok(text.to_owned());
     };
-    std::fs::read_to_string(file)
+    limits::read_to_string(file)
         .map_err(|error| Failure::usage(format!("could not read the value from file \"{file}\": {error}")))
 }
 

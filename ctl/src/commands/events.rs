@@ -68,17 +68,21 @@ async fn follow(frame: &Frame, from: u64) -> Result<u64, Failure> {
         async |mut client: crate::session::Client| client.events(EventsRequest { from, follow: true }).await;
     let mut stream = frame.session.call(Intent::Read, ask).await?;
     let mut next = from;
-    while let Ok(Some(event)) = stream.message().await {
+    loop {
+        let event = match stream.message().await {
+            Ok(Some(event)) => event,
+            Ok(None) => return Ok(next),
+            Err(status) => return Failure::of_agent(&status).map_or(Ok(next), Err),
+        };
         show(frame, &event)?;
         next = event.number + 1;
     }
-    Ok(next)
 }
 
 fn show(frame: &Frame, event: &Event) -> Result<(), Failure> {
     match frame.format {
         Format::Json => output::json_line(event),
-        Format::Table => output::line(format!(
+        Format::Table => output::one_line(format!(
             "{:>5}  {}  {:<24} {}",
             event.number,
             utc(event.at_unix_ms),

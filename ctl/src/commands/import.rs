@@ -53,7 +53,7 @@ struct Report {
 pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let From::Patroni { files, dynamic, into } = &args.from;
     let read = |path: &PathBuf| {
-        let text = std::fs::read_to_string(path);
+        let text = limits::read_to_string(path);
         text.map_err(|error| Failure::usage(format!("could not read file \"{}\": {error}", path.display())))
             .and_then(|text| {
                 patroni::read(&text).map_err(|why| {

@@ -94,7 +94,7 @@ pub fn headline(cluster: &Cluster) -> String {
     let paused = cluster
         .pause
         .as_ref()
-        .map(|pause| format!(", PAUSED ({})", pause.reason))
+        .map(|pause| format!(", PAUSED ({})", limits::one_line(&pause.reason)))
         .unwrap_or_default();
     format!("{}: {holder}, {writable}, {sync}{paused}", cluster.name)
 }

@@ -38,6 +38,11 @@ pub struct Args {
 }
 
 pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+    reinitialize(frame, args).await?;
+    output::changed(frame.format, true)
+}
+
+async fn reinitialize(frame: &Frame, args: &Args) -> Result<(), Failure> {
     let cluster = frame.session.cluster().await?;
     let name = &args.node;
     let peer = with_servers(&cluster, std::slice::from_ref(name))?
@@ -59,9 +64,10 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     let asked = async |mut client: Client| client.copy_anew(request.clone()).await;
     own.call(Intent::Write, asked).await?;
     if args.no_wait {
-        return output::line(format!(
-            "reinitializing node \"{name}\"; \"pgctl list\" shows the progress"
-        ));
+        return output::step(
+            frame.format,
+            format!("reinitializing node \"{name}\"; \"pgctl list\" shows the progress"),
+        );
     }
     let began = Instant::now();
     let mut meter = Meter::of(name);
@@ -110,10 +116,13 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         };
         if state == "streaming" {
             drop(meter);
-            return output::line(format!(
-                "{name}: reinitialized and streaming after {:.1} s",
-                began.elapsed().as_secs_f32()
-            ));
+            return output::step(
+                frame.format,
+                format!(
+                    "{name}: reinitialized and streaming after {:.1} s",
+                    began.elapsed().as_secs_f32()
+                ),
+            );
         }
         meter.tell(state);
     }

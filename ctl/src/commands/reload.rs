@@ -34,7 +34,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         let own = frame.session.only_with(member.peer.clone(), READ);
         let asked = async |mut client: Client| client.reload_server(request.clone()).await;
         own.call(Intent::Write, asked).await?;
-        output::line(format!("{}: reloaded", member.name))?;
+        output::step(frame.format, format!("{}: reloaded", member.name))?;
     }
-    Ok(())
+    output::changed(frame.format, true)
 }

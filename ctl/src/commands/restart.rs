@@ -58,14 +58,15 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     let due = to_come("--at", args.at.as_deref())?;
     let (cluster, unknown) = with_current_settings(frame, args).await?;
     let plan = Plan::of(&cluster, args)?;
-    if !plan.names.is_empty() {
+    let changed = !plan.names.is_empty();
+    if changed {
         restart(frame, args, plan, due).await?;
     } else if unknown.is_empty() {
         reject_overridden_settings(&cluster)?;
-        output::line("no restart is pending")?;
+        output::step(frame.format, "no restart is pending")?;
     }
     if unknown.is_empty() {
-        return Ok(());
+        return output::changed(frame.format, changed);
     }
     Err(Failure::Refused {
         id: "settings-not-applied".to_owned(),
@@ -156,11 +157,14 @@ async fn restart(frame: &Frame, args: &Args, plan: Plan, due: Option<i64>) -> Re
     };
     order(frame, &request).await?;
     match due {
-        Some(due) => output::line(format!(
-            "restart scheduled for {}; cancel it with \"pgctl restart --cancel\"",
-            utc(due.unsigned_abs())
-        )),
-        None => follow(&frame.session, &request.request, plan.names).await,
+        Some(due) => output::step(
+            frame.format,
+            format!(
+                "restart scheduled for {}; cancel it with \"pgctl restart --cancel\"",
+                utc(due.unsigned_abs())
+            ),
+        ),
+        None => follow(frame, &request.request, plan.names).await,
     }
 }
 
@@ -176,11 +180,15 @@ async fn cancel(frame: &Frame) -> Result<(), Failure> {
         ..RestartServersRequest::default()
     };
     let was = order(frame, &request).await?;
-    output::line(if was {
-        "restart canceled; a server that is already restarting will finish doing so"
-    } else {
-        "no restart is scheduled or in progress"
-    })
+    output::step(
+        frame.format,
+        if was {
+            "restart canceled; a server that is already restarting will finish doing so"
+        } else {
+            "no restart is scheduled or in progress"
+        },
+    )?;
+    output::changed(frame.format, was)
 }
 
 /// Who is restarted, and how.
@@ -237,7 +245,8 @@ impl Plan {
 }
 
 /// Tells of each server that is back, and of the end.
-async fn follow(session: &Session, request: &str, mut left: Vec<String>) -> Result<(), Failure> {
+async fn follow(frame: &Frame, request: &str, mut left: Vec<String>) -> Result<(), Failure> {
+    let session = &frame.session;
     let mut news = Instant::now();
     loop {
         tokio::time::sleep(LOOK).await;
@@ -254,7 +263,7 @@ async fn follow(session: &Session, request: &str, mut left: Vec<String>) -> Resu
         let succeeded = ended.as_ref().is_none_or(|ended| ended.succeeded);
         let back = left.extract_if(.., |name| succeeded && !waiting.contains(name));
         for name in back {
-            output::line(format!("{name}: restarted"))?;
+            output::step(frame.format, format!("{name}: restarted"))?;
             news = Instant::now();
         }
         match ended {

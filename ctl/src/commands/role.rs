@@ -90,7 +90,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
 }
 
 fn read(file: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(file)
+    limits::read_to_string(file)
         .map_err(|error| Failure::local(format!("could not read file \"{}\": {error}", file.display())))
 }
 

@@ -7,7 +7,6 @@ use crate::recovery_wait::RecoveryWait;
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::span;
 use proto::control::{Cluster, DirectSiteRequest, Site};
-use std::io::Read;
 use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(300);
@@ -120,10 +119,7 @@ pub fn said(site: &Site) -> String {
 async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
     let mut conninfo = args.conninfo.clone();
     if conninfo == "-" {
-        conninfo.clear();
-        let mut input = std::io::stdin().lock();
-        input
-            .read_to_string(&mut conninfo)
+        conninfo = limits::text_from(std::io::stdin().lock())
             .map_err(|error| Failure::local(format!("could not read standard input: {error}")))?;
     }
     let conninfo = conninfo.trim().to_owned();

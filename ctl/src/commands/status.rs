@@ -26,7 +26,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     if frame.format == Format::Json {
         output::json(&cluster)?;
     } else {
-        output::line(lines(&cluster).join("\n"))?;
+        lines(&cluster).iter().try_for_each(output::one_line)?;
     }
     if args.check && !cluster.writable {
         let message = format!("cluster \"{}\" does not accept writes", cluster.name);

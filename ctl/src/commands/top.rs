@@ -112,7 +112,7 @@ fn page<'a>(
     now: Instant,
 ) -> String {
     let mut lines = vec![headline(cluster)];
-    lines.extend(under_way(cluster));
+    lines.extend(under_way(cluster).iter().map(|line| limits::one_line(line)));
     lines.push(String::new());
     let rows = cluster.members.iter().map(|member| {
         let mut row = row(member);
@@ -136,7 +136,14 @@ fn page<'a>(
     ];
     lines.push(output::in_columns(&headings, rows));
     lines.push(String::new());
-    lines.extend(events.map(|event| format!("{}  {}: {}", utc(event.at_unix_ms), event.kind, event.text)));
+    lines.extend(events.map(|event| {
+        format!(
+            "{}  {}: {}",
+            utc(event.at_unix_ms),
+            event.kind,
+            limits::one_line(&event.text)
+        )
+    }));
     lines.join("\n")
 }
 

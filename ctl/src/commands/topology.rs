@@ -20,7 +20,7 @@ pub async fn run(frame: &Frame, _: &Args) -> Result<(), Failure> {
         return output::json(&cluster);
     }
     output::line(headline(&cluster))?;
-    output::line(tree(&cluster).join("\n"))
+    tree(&cluster).iter().try_for_each(output::one_line)
 }
 
 /// The members as lines of a tree. Each is shown once, whatever they say of their upstreams.

@@ -50,6 +50,11 @@ fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\")
         .replace('"', "\\\"")
         .replace('\n', "\\n")
+        // The exposition format has no other escapes.
+        .replace(
+            |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}'),
+            " ",
+        )
 }
 
 pub(super) fn truth(holds: bool) -> f64 {

@@ -1,3 +1,4 @@
+mod access;
 mod feature_level;
 mod fence;
 mod noise;

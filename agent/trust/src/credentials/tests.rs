@@ -1,5 +1,6 @@
 use super::*;
 use crate::grant;
+use std::fs;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -228,4 +229,26 @@ async fn who_speaks_no_tls_is_told_apart() {
     let (refused, ()) = tokio::join!(own.connect(stream), answer);
     let refused = refused.expect_err("does not accept TLS").to_string();
     assert!(refused.contains("does not accept TLS"), "{refused}");
+}
+
+#[tokio::test]
+async fn expiry_and_secret_removal_affect_connected_users_only() {
+    let files = Files::new();
+    let own = files.secret("own");
+    let server = agent(&own);
+    let end_ms = 9_000_000_000_000;
+    let end = SystemTime::UNIX_EPOCH + Duration::from_millis(end_ms);
+    let credential = grant(&own, "ann", Role::Viewer, end).expect("a credential");
+    let ann = meet(&admin(&files.write("ann", &credential)), &server)
+        .await
+        .expect("accepted");
+    let peer = meet(&agent(&own), &server).await.expect("accepted");
+    assert!(server.verify(&ann, end_ms).is_ok());
+    assert!(matches!(
+        server.verify(&ann, end_ms + 1_000),
+        Err(TrustError::Expired)
+    ));
+    let rotated = agent(&files.secret("new"));
+    assert!(matches!(rotated.verify(&ann, end_ms), Err(TrustError::Untrusted)));
+    assert!(rotated.verify(&peer, end_ms).is_ok());
 }

@@ -85,5 +85,8 @@ fn in_words(line: &Line<'_>) -> String {
         visit.method,
         visit.outcome
     );
-    output::plain(&text)
+    match visit.arguments.as_str() {
+        "" => limits::one_line(&text),
+        arguments => limits::one_line(&format!("{text}; arguments: {arguments}")),
+    }
 }

@@ -219,7 +219,7 @@ pub async fn show(format: Format, which: &Which, id: &str) -> Result<(), Failure
         ("note", text_or_dash(&backup.note())),
     ];
     for (name, value) in lines {
-        output::line(format!("{name:<15} {value}"))?;
+        output::one_line(format!("{name:<15} {value}"))?;
     }
     for space in backup.tablespaces {
         let location = space.location.display();

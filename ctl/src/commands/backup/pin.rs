@@ -19,7 +19,7 @@ pub struct PinArgs {
     #[arg(long, conflicts_with = "until")]
     hold: bool,
     /// Reason to record with the pin
-    #[arg(long, value_name = "TEXT", default_value = "")]
+    #[arg(long, value_name = "TEXT", default_value = "", value_parser = limits::text_argument)]
     reason: String,
     #[command(flatten)]
     which: Which,

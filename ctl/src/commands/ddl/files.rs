@@ -97,7 +97,7 @@ fn runs_alone(script: &Path) -> bool {
         (flyway, "executeintransaction=false"),
     ];
     beside.iter().any(|(path, off)| {
-        std::fs::read_to_string(path).is_ok_and(|text| {
+        limits::read_to_string(path).is_ok_and(|text| {
             lines(&text).any(|line| {
                 let bare: String = line.chars().filter(|c| !c.is_whitespace()).collect();
                 bare.to_ascii_lowercase().starts_with(off)
@@ -116,7 +116,7 @@ fn in_the_order_of_sqitch(directory: &Path, scripts: &mut Vec<PathBuf>) {
     if !scripts.iter().any(|script| change(script).is_some()) {
         return;
     }
-    let plan = |above: &Path| std::fs::read_to_string(above.join("sqitch.plan")).ok();
+    let plan = |above: &Path| limits::read_to_string(above.join("sqitch.plan")).ok();
     let Some(plan) = top.ancestors().take(ABOVE_MAX).find_map(plan) else {
         return;
     };

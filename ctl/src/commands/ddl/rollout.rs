@@ -143,7 +143,7 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
     let Some(rollout) = &status.rollout else {
         return output::line("there is no rollout; start one with `pgctl ddl apply`");
     };
-    output::line(format!(
+    output::one_line(format!(
         "{} in {}: {}{}",
         rollout.name,
         rollout.database,

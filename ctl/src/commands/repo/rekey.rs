@@ -16,7 +16,7 @@ struct Done {
 
 pub async fn run(format: Format, which: &Which, old_key_file: &Path) -> Result<(), Failure> {
     let shown = old_key_file.display();
-    let text = std::fs::read_to_string(old_key_file)
+    let text = limits::read_to_string(old_key_file)
         .map_err(|error| Failure::usage(format!("could not read key file \"{shown}\": {error}")))?;
     // What was found is not told: it may be most of a key.
     let old = Secret::parse(&text).ok_or_else(|| {

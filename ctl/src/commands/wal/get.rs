@@ -17,7 +17,7 @@ pub async fn run(which: &Which, order: &Path, name: &str, path: &Path) -> Result
         Some(name) => name,
         None => return Err(Failure::Absent),
     };
-    let text = std::fs::read(order).map_err(|error| {
+    let text = limits::read(order).map_err(|error| {
         stop(format!(
             "could not read restore plan \"{}\": {error}",
             order.display()
