@@ -37,6 +37,7 @@ fn no_file_is_too_long() {
         "agent/src",
         "agent/core",
         "agent/ddl",
+        "agent/os-account",
         "agent/pg-client",
         "agent/repository",
         "agent/trust",

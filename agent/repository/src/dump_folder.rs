@@ -29,7 +29,7 @@ pub async fn write_folder(
     paths.sort();
     let (mut piece, mut done) = (vec![0; PIECE], 0);
     for path in paths {
-        let mut file = File::open(&path).map_err(Error::file("open", &path))?;
+        let mut file = os_account::open(&path).map_err(Error::file("open", &path))?;
         let facts = file.metadata().map_err(Error::file("read", &path))?;
         let name = path
             .file_name()

@@ -45,13 +45,15 @@ struct Plan {
 
 impl Increment {
     pub(crate) fn of(path: &Path, mode: u32) -> Result<Increment, String> {
-        let file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(mode)
-            .open(path)
-            .map_err(|error| format!("could not open file \"{}\": {error}", path.display()))?;
+        let file = os_account::scope(|| {
+            File::options()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .mode(mode)
+                .open(path)
+        })
+        .map_err(|error| format!("could not open file \"{}\": {error}", path.display()))?;
         Ok(Increment {
             file,
             header: Vec::new(),
@@ -156,7 +158,7 @@ fn word(bytes: &[u8], index: usize) -> u32 {
 
 /// Whether what was unpacked last is an increment of `before`.
 pub(crate) fn is_of(into: &Path, before: &Catalogue) -> Result<(), String> {
-    let label = fs::read_to_string(into.join(LABEL)).map_err(|error| format!("{LABEL}: {error}"))?;
+    let label = os_account::read_to_string(into.join(LABEL)).map_err(|error| format!("{LABEL}: {error}"))?;
     let from = label
         .lines()
         .find_map(|line| line.strip_prefix("INCREMENTAL FROM LSN: "))
@@ -184,10 +186,10 @@ pub(crate) fn remove_all_but(folder: &Path, listed: &BTreeSet<PathBuf>) -> Resul
         if path.is_dir() {
             remove_all_but(&path, listed)?;
             if !listed.contains(&path) && fs::read_dir(&path).map_err(failed)?.next().is_none() {
-                fs::remove_dir(&path).map_err(failed)?;
+                os_account::remove_dir(&path).map_err(failed)?;
             }
         } else if !listed.contains(&path) {
-            fs::remove_file(&path).map_err(failed)?;
+            os_account::remove_file(&path).map_err(failed)?;
         }
     }
     Ok(())
@@ -196,14 +198,14 @@ pub(crate) fn remove_all_but(folder: &Path, listed: &BTreeSet<PathBuf>) -> Resul
 /// Makes a full backup of what was an increment: the server does not start from one, and the manifest lists its files.
 pub(crate) fn make_whole(into: &Path, changed: &BTreeSet<String>) -> Result<(), String> {
     let label = into.join(LABEL);
-    let text = fs::read_to_string(&label).map_err(|error| format!("{LABEL}: {error}"))?;
+    let text = os_account::read_to_string(&label).map_err(|error| format!("{LABEL}: {error}"))?;
     let whole: String = text
         .split_inclusive('\n')
         .filter(|line| !line.starts_with("INCREMENTAL FROM "))
         .collect();
-    fs::write(&label, whole).map_err(|error| format!("{LABEL}: {error}"))?;
+    os_account::write(&label, whole).map_err(|error| format!("{LABEL}: {error}"))?;
     let path = into.join(MANIFEST);
-    let text = fs::read(&path).map_err(|error| format!("{MANIFEST}: {error}"))?;
+    let text = os_account::read(&path).map_err(|error| format!("{MANIFEST}: {error}"))?;
     let mut manifest: Value =
         serde_json::from_slice(&text).map_err(|error| format!("{MANIFEST}: {error}"))?;
     let files = manifest.get_mut("Files").and_then(Value::as_array_mut);
@@ -222,12 +224,12 @@ pub(crate) fn make_whole(into: &Path, changed: &BTreeSet<String>) -> Result<(), 
         }
     }
     let written = written(&manifest).ok_or_else(|| format!("{MANIFEST} is invalid"))?;
-    fs::write(&path, written).map_err(|error| format!("{MANIFEST}: {error}"))
+    os_account::write(&path, written).map_err(|error| format!("{MANIFEST}: {error}"))
 }
 
 /// Bytes and checksum of a file, as a manifest has them.
 fn measure(path: &Path) -> std::io::Result<(u64, String)> {
-    let mut file = File::open(path)?;
+    let mut file = os_account::open(path)?;
     let (mut bytes, mut sum) = (0, 0);
     let mut piece = vec![0; 256 << 10];
     loop {

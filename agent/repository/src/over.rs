@@ -27,7 +27,7 @@ pub(crate) struct Compared {
 
 impl Compared {
     pub(crate) fn open(path: &Path, mode: u32) -> io::Result<Compared> {
-        let file = File::options().read(true).write(true).open(path)?;
+        let file = os_account::scope(|| File::options().read(true).write(true).open(path))?;
         file.set_permissions(Permissions::from_mode(mode))?;
         Ok(Compared {
             file,
@@ -85,11 +85,11 @@ pub(crate) fn prepare(into: &Path, system_id: SystemId) -> Result<(), String> {
     }
     no_links(into)?;
     let (control, mark) = (into.join(CONTROL_FILE), into.join(MARK));
-    let found = match fs::read(&control) {
+    let found = match os_account::read(&control) {
         Ok(bytes) => bytes
             .first_chunk()
             .map(|first| SystemId(u64::from_le_bytes(*first))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => fs::read_to_string(&mark)
+        Err(error) if error.kind() == io::ErrorKind::NotFound => os_account::read_to_string(&mark)
             .ok()
             .and_then(|text| text.trim().parse().ok())
             .map(SystemId),
@@ -109,10 +109,10 @@ pub(crate) fn prepare(into: &Path, system_id: SystemId) -> Result<(), String> {
             );
         }
     }
-    let mut file = File::create(&mark).map_err(|error| failed(&mark, error))?;
+    let mut file = os_account::create(&mark).map_err(|error| failed(&mark, error))?;
     let written = writeln!(file, "{system_id}").and_then(|()| file.sync_all());
     written.map_err(|error| failed(&mark, error))?;
-    match fs::remove_file(&control) {
+    match os_account::remove_file(&control) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(&control, error)),
         _ => Ok(()),
     }
@@ -124,15 +124,15 @@ pub(crate) fn finish(into: &Path, places: &[Placed]) -> Result<(), String> {
     let flushed = |path: &Path| format!("could not flush \"{}\"", path.display());
     // A tablespace may be on a file system of its own; one that has nothing to write is flushed at once.
     for place in std::iter::once(into).chain(places.iter().map(|place| place.to.as_path())) {
-        File::open(place)
+        os_account::open(place)
             .and_then(|folder| Ok(nix::unistd::syncfs(folder)?))
             .map_err(|error| format!("{}: {error}", flushed(place)))?;
     }
     let control = into.join(CONTROL_FILE);
-    fs::rename(into.join(NEXT_CONTROL_FILE), &control)
+    os_account::rename(into.join(NEXT_CONTROL_FILE), &control)
         .map_err(|error| format!("{NEXT_CONTROL_FILE}: {error}"))?;
     let folder = control.parent().unwrap_or(into);
-    File::open(folder)
+    os_account::open(folder)
         .and_then(|folder| folder.sync_all())
         .map_err(|error| format!("{}: {error}", flushed(folder)))
 }

@@ -39,8 +39,11 @@ impl RecoveryOrder {
     ) -> Result<u64, Error> {
         let marker = source.store.get(MARKER).await?;
         let marker = marker.ok_or_else(|| source.damaged(MARKER, "the file was removed"))?;
-        Store::connect(destination).await?.create(MARKER, marker).await?;
-        let local = Repository::open(destination).await?;
+        let directory = destination.path.clone().unwrap_or_default();
+        let local = as_account(&directory, async {
+            Store::connect(destination).await?.create(MARKER, marker).await?;
+            Repository::open(destination).await
+        })?;
         let line = Line::of_parts(&self.cluster, &self.incarnation);
 
         let newest = inventory
@@ -51,7 +54,7 @@ impl RecoveryOrder {
         for timeline in (2..=newest).map(TimelineId) {
             let name = WalName::History(timeline);
             if let Some(file) = self.fetch(source, name).await? {
-                store(&local, line.history(timeline), name, file).await?;
+                as_account(&directory, store(&local, line.history(timeline), name, file))?;
             }
         }
 
@@ -75,7 +78,10 @@ impl RecoveryOrder {
                 Some(count) => Some(count - 1),
                 None => contains_target(&file.content, start, target, consistent).then_some(MARGIN),
             };
-            store(&local, line.segment(segment), WalName::Segment(segment), file).await?;
+            as_account(
+                &directory,
+                store(&local, line.segment(segment), WalName::Segment(segment), file),
+            )?;
             copied += 1;
         }
         Ok(copied)
@@ -96,6 +102,27 @@ impl RecoveryOrder {
             })
             .collect()
     }
+}
+
+/// Blocks until `work` has written to `directory` with the rights of the server's account, which owns it. The store
+/// opens files on a runtime's threads, so `work` gets its own runtime, whose threads inherit those rights.
+fn as_account<T: Send>(
+    directory: &std::path::Path,
+    work: impl Future<Output = Result<T, Error>> + Send,
+) -> Result<T, Error> {
+    let run = move || {
+        os_account::scope(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            let result = runtime.block_on(work);
+            runtime.shutdown_background();
+            Ok(result)
+        })
+    };
+    std::thread::scope(|threads| threads.spawn(run).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        .map_err(Error::file("write to", directory))?
 }
 
 async fn store(local: &Repository, key: String, name: WalName, file: Fetched) -> Result<(), Error> {

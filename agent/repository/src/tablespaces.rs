@@ -375,13 +375,10 @@ impl Links {
         let mut folders = fs::DirBuilder::new();
         folders.recursive(true).mode(0o700);
         for place in places {
-            folders
-                .create(&place.to)
-                .map_err(|error| failed(&place.to, error))?;
+            os_account::scope(|| folders.create(&place.to)).map_err(|error| failed(&place.to, error))?;
             let link = into.join(FOLDER).join(place.oid.to_string());
-            folders
-                .create(into.join(FOLDER))
-                .and_then(|()| std::os::unix::fs::symlink(&place.to, &link))
+            os_account::scope(|| folders.create(into.join(FOLDER)))
+                .and_then(|()| os_account::symlink(&place.to, &link))
                 .map_err(|error| failed(&link, error))?;
         }
         Ok(Links {

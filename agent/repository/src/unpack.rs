@@ -68,7 +68,7 @@ pub async fn restore_into(
         return Err(refused(why));
     }
     tablespaces::check(into, places).map_err(refused)?;
-    fs::set_permissions(into, Permissions::from_mode(0o700))
+    os_account::set_permissions(into, Permissions::from_mode(0o700))
         .map_err(Error::file("set permissions of", into))?;
     restore_chain(repository, backup, into, places, false, progress, ready).await
 }
@@ -277,14 +277,14 @@ impl Unpacker {
             return Ok(Target::Compared(there));
         }
         if let Some(folder) = path.parent() {
-            fs::create_dir_all(folder).map_err(wrong)?;
+            os_account::create_dir_all(folder).map_err(wrong)?;
         }
         if self.is_increment && path.exists() {
-            fs::remove_file(&path).map_err(wrong)?;
+            os_account::remove_file(&path).map_err(wrong)?;
         }
         let mut options = File::options();
         options.write(true).create_new(true).mode(entry.mode & 0o700);
-        let file = options.open(&path).map_err(wrong)?;
+        let file = os_account::scope(|| options.open(&path)).map_err(wrong)?;
         self.listed.insert(path);
         Ok(Target::Whole(file))
     }
@@ -299,8 +299,8 @@ impl Visitor for Unpacker {
                 let wrong = |error: std::io::Error| {
                     format!("could not create directory \"{}\": {error}", path.display())
                 };
-                fs::create_dir_all(&path).map_err(wrong)?;
-                fs::set_permissions(&path, Permissions::from_mode(0o700)).map_err(wrong)?;
+                os_account::create_dir_all(&path).map_err(wrong)?;
+                os_account::set_permissions(&path, Permissions::from_mode(0o700)).map_err(wrong)?;
                 self.listed.insert(path);
             }
             EntryKind::Link(to) => self.links.take(&entry.path, to)?,

@@ -266,16 +266,16 @@ impl Control for ControlService {
         &self,
         request: Request<wire::CheckSettingsRequest>,
     ) -> Result<Response<wire::SettingsCheck>, Status> {
+        let is_admin = crate::links::Visitor::is_admin(&request);
         let assignments = request.into_inner().assignments;
         let state = self.consensus.state();
         let watchdogs = settings::Watchdogs::of(&state, &self.overview.view());
         let mut check = settings::checked(&state, &assignments, &watchdogs);
         let (wanted, _) = settings::assigned(&state, &assignments);
-        if check.problems.is_empty()
-            && let Err(refused) =
-                settings::try_on_a_server(self.server.as_ref(), &state.settings, &wanted).await
-        {
-            check.problems.push(refused.message().to_owned());
+        if check.problems.is_empty() {
+            let problem =
+                super::settings_check::problem(self.server.as_ref(), &state.settings, &wanted, is_admin);
+            check.problems.extend(problem.await?);
         }
         Ok(Response::new(check))
     }

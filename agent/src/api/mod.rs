@@ -21,6 +21,7 @@ mod refusal;
 mod restarts;
 mod revocation;
 mod settings;
+mod settings_check;
 mod site;
 mod telling;
 mod visibility;

@@ -249,8 +249,6 @@ async fn hold(
     let unpacked = restore_into(&repository, entry, &scratch.data(), &places, |_| (), |_| Ok(()))
         .await
         .map_err(said)?;
-    scratch.give_away(&scratch.tablespaces())?;
-    scratch.give_away(&scratch.data())?;
     (evidence.files, evidence.bytes) = (unpacked.files, unpacked.bytes);
     evidence.verified = verify(archive, &scratch.data()).await?;
     evidence.restore_ms = ms(begun);
@@ -259,7 +257,6 @@ async fn hold(
         ..RecoveryOrder::of(&plan, &repository, &line, &there)
     };
     configure(&scratch, &plan, &order)?;
-    scratch.give_away(&scratch.data())?;
     let wal = Wal::serve(&scratch, order, repository)?;
     tell("recovering");
     let begun = Instant::now();
@@ -410,7 +407,7 @@ async fn find_newest_commit(server: &Server, evidence: &mut Evidence) -> Result<
 fn configure(scratch: &Scratch, plan: &Plan, order: &RecoveryOrder) -> Result<(), String> {
     let data = scratch.data();
     for name in LEFT_OUT {
-        match std::fs::remove_file(data.join(name)) {
+        match os_account::remove_file(data.join(name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(format!("{name}: {error}"));
             }
@@ -418,14 +415,14 @@ fn configure(scratch: &Scratch, plan: &Plan, order: &RecoveryOrder) -> Result<()
         }
     }
     let write = |name: &str, content: &[u8]| {
-        std::fs::write(data.join(name), content).map_err(|error| format!("{name}: {error}"))
+        os_account::write(data.join(name), content).map_err(|error| format!("{name}: {error}"))
     };
     let json = serde_json::to_vec_pretty(order).map_err(|error| error.to_string())?;
     write(ORDER, &json)?;
     // Nobody else reaches the socket's folder.
     write("pgctl-drill-hba.conf", b"local all all trust\n")?;
     let restore = command::wal_commands(&scratch.sockets().join("wal"))?.exact;
-    let auto = std::fs::read_to_string(data.join("postgresql.auto.conf")).unwrap_or_default();
+    let auto = os_account::read_to_string(data.join("postgresql.auto.conf")).unwrap_or_default();
     let mut text: String = auto
         .lines()
         .filter(|line| !line.trim_start().starts_with("recovery_target"))

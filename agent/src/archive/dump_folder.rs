@@ -8,7 +8,6 @@ use agent_core::units::Size;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use repository::{Dump, DumpFormat, DumpWriter, Line, Repository, write_folder};
-use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -33,17 +32,12 @@ impl Folder {
     fn make(config: &ArchiveConfig) -> Result<Folder, String> {
         let path = place(config);
         let failed = |error: std::io::Error| format!("{}: {error}", path.display());
-        match std::fs::remove_dir_all(&path) {
+        match os_account::managed::remove_dir_all(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
         }
-        std::fs::create_dir(&path).map_err(failed)?;
-        let folder = Folder(path.clone());
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).map_err(failed)?;
-        if nix::unistd::Uid::effective().is_root() {
-            chown(&path, Some(config.owner.0), Some(config.owner.1)).map_err(failed)?;
-        }
-        Ok(folder)
+        os_account::managed::create_dir(&path, 0o700).map_err(failed)?;
+        Ok(Folder(path))
     }
 }
 
@@ -52,7 +46,7 @@ impl Drop for Folder {
         let path = self.0.clone();
         // It may be large, and this may run where nothing may wait.
         std::thread::spawn(move || {
-            if let Err(error) = std::fs::remove_dir_all(&path) {
+            if let Err(error) = os_account::managed::remove_dir_all(&path) {
                 tracing::warn!(%error, folder = %path.display(), "could not remove temporary dump directory; will retry at the next agent start");
             }
         });

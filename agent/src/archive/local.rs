@@ -13,7 +13,7 @@ pub(super) fn is_whole(data_dir: &Path, name: WalName) -> bool {
 
 /// The history of a timeline, as it lies here, and as its text.
 pub(super) fn history(data_dir: &Path, timeline: TimelineId) -> Option<(TimelineHistory, Vec<u8>)> {
-    let content = std::fs::read(place(data_dir, WalName::History(timeline))).ok()?;
+    let content = os_account::read(place(data_dir, WalName::History(timeline))).ok()?;
     let history = TimelineHistory::parse(timeline, &String::from_utf8_lossy(&content))?;
     Some((history, content))
 }
@@ -22,7 +22,7 @@ pub(super) fn history(data_dir: &Path, timeline: TimelineId) -> Option<(Timeline
 pub(super) fn to_give(data_dir: &Path, name: WalName, system_id: SystemId) -> Option<(Vec<u8>, String)> {
     let content = match name {
         WalName::History(timeline) => history(data_dir, timeline)?.1,
-        WalName::Segment(_) if is_whole(data_dir, name) => std::fs::read(place(data_dir, name)).ok()?,
+        WalName::Segment(_) if is_whole(data_dir, name) => os_account::read(place(data_dir, name)).ok()?,
         WalName::Segment(_) | WalName::Partial(_) | WalName::Label(..) => return None,
     };
     let checked = WalFileContent::check(name, system_id, content.clone()).ok()?;

@@ -170,7 +170,7 @@ impl Archive {
         let drilling = Arc::new(tokio::sync::Mutex::new(()));
         let (left, turn) = (scratch::place(&config), Arc::clone(&drilling));
         let of_dump = dump_folder::place(&config);
-        runtime.spawn_blocking(move || match std::fs::remove_dir_all(&of_dump) {
+        runtime.spawn_blocking(move || match os_account::managed::remove_dir_all(&of_dump) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 tracing::warn!(%error, folder = %of_dump.display(), "could not remove leftover temporary dump directory");
             }

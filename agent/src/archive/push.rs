@@ -13,7 +13,6 @@ use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use repository::{Error, Line, Repository, Source, Stored, WalFileContent, WalName, show_time};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -323,7 +322,7 @@ impl Pusher {
         let mut content = self.lock_spare().pop().unwrap_or_default();
         let reading = tokio::task::spawn_blocking(move || {
             content.clear();
-            File::open(path)
+            os_account::open(path)
                 .and_then(|mut file| file.read_to_end(&mut content))
                 .map_err(|error| PushError::Read {
                     name: name.to_string(),

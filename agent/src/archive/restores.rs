@@ -103,9 +103,9 @@ fn empty(folder: &std::path::Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
         if path.is_dir() {
-            std::fs::remove_dir_all(path)?;
+            os_account::remove_dir_all(path)?;
         } else {
-            std::fs::remove_file(path)?;
+            os_account::remove_file(path)?;
         }
     }
     Ok(())

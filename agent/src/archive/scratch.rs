@@ -6,7 +6,7 @@ use crate::ports::BackupSource;
 use agent_core::pg::telling_lines;
 use agent_core::redact;
 use repository::{Placed, Remap, Tablespace};
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -24,7 +24,6 @@ pub(super) const PORT: u16 = 5432;
 pub(super) struct Scratch {
     folder: PathBuf,
     server: Option<Child>,
-    owner: (u32, u32),
     /// Let go of when everything is removed: the next one has the same folder.
     alone: Option<OwnedMutexGuard<()>>,
 }
@@ -37,7 +36,6 @@ impl Scratch {
         let scratch = Scratch {
             folder,
             server: None,
-            owner: config.owner,
             alone: Some(alone),
         };
         let socket = scratch.sockets().join(format!(".s.PGSQL.{PORT}"));
@@ -54,10 +52,8 @@ impl Scratch {
             scratch.tablespaces(),
         ] {
             let failed = |error: std::io::Error| format!("{}: {error}", folder.display());
-            std::fs::create_dir(&folder).map_err(failed)?;
-            std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o700)).map_err(failed)?;
+            os_account::managed::create_dir(&folder, 0o700).map_err(failed)?;
         }
-        scratch.give_away(&scratch.folder)?;
         Ok(scratch)
     }
 
@@ -88,25 +84,10 @@ impl Scratch {
         self.folder.join("log")
     }
 
-    /// Gives everything below `path` to the server's user.
-    pub(super) fn give_away(&self, path: &Path) -> Result<(), String> {
-        if !nix::unistd::Uid::effective().is_root() {
-            return Ok(());
-        }
-        let failed = |error: std::io::Error| format!("{}: {error}", path.display());
-        chown(path, Some(self.owner.0), Some(self.owner.1)).map_err(failed)?;
-        if path.is_dir() {
-            for entry in std::fs::read_dir(path).map_err(failed)?.flatten() {
-                self.give_away(&entry.path())?;
-            }
-        }
-        Ok(())
-    }
-
     /// Starts the server.
     pub(super) fn start(&mut self, source: &dyn BackupSource) -> Result<(), String> {
-        let log = std::fs::File::create(self.log())
-            .map_err(|error| format!("{}: {error}", self.log().display()))?;
+        let log =
+            os_account::create(self.log()).map_err(|error| format!("{}: {error}", self.log().display()))?;
         let again = log.try_clone().map_err(|error| error.to_string())?;
         let mut command = source.at_low_priority("postgres");
         command.arg("-D").arg(self.data());
@@ -125,7 +106,7 @@ impl Scratch {
             Ok(Some(status)) => status.to_string(),
             Err(error) => error.to_string(),
         };
-        let log = std::fs::read_to_string(self.log()).unwrap_or_default();
+        let log = os_account::read_to_string(self.log()).unwrap_or_default();
         let said = telling_lines(&redact::server_log(&log), 6).join(" | ");
         Some(format!("temporary server exited ({ended}): {said}"))
     }
@@ -169,7 +150,7 @@ pub(super) fn clear(folder: &Path) -> Result<(), String> {
     }
     let mut tries = 0;
     loop {
-        match std::fs::remove_dir_all(folder) {
+        match os_account::managed::remove_dir_all(folder) {
             Ok(()) => return Ok(()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             // A process that is ending may still write into it.
@@ -192,8 +173,12 @@ fn processes_in(data: &Path) -> Vec<i32> {
     };
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    pids.filter(|pid| std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == data))
-        .collect()
+    // `data` could be a link to the working directory of another user's processes.
+    pids.filter(|pid| {
+        std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == os_account::uid())
+    })
+    .filter(|pid| std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == data))
+    .collect()
 }
 
 /// Asks a server to end at once, and kills it if it does not.

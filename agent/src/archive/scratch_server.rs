@@ -30,8 +30,8 @@ impl Wal {
         repository: Repository,
     ) -> Result<Wal, String> {
         let path = scratch.sockets().join("wal");
-        let listener = UnixListener::bind(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        scratch.give_away(&path)?;
+        let listener = os_account::scope(|| UnixListener::bind(&path))
+            .map_err(|error| format!("{}: {error}", path.display()))?;
         let shared = Arc::new((order, repository, scratch.data()));
         Ok(Wal(tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {

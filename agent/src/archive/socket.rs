@@ -4,8 +4,6 @@ use super::fetch::{FetchError, Fetcher};
 use super::push::Pusher;
 use super::recovering::Recovering;
 use repository::WalName;
-use std::fs::Permissions;
-use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,15 +76,12 @@ pub(super) async fn serve(
 
 fn listen(path: &Path, owner: (u32, u32)) -> std::io::Result<UnixListener> {
     // Of an agent that has ended; one that runs would not have let this one take its ports.
-    match std::fs::remove_file(path) {
+    match os_account::managed::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     let listener = UnixListener::bind(path)?;
-    std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
-    if nix::unistd::Uid::effective().is_root() {
-        chown(path, Some(owner.0), Some(owner.1))?;
-    }
+    os_account::managed::transfer_socket(path, owner)?;
     Ok(listener)
 }
 

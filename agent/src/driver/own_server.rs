@@ -97,7 +97,13 @@ pub(super) async fn try_settings(instance: &Instance, settings: &[u8]) -> TrySet
 
 async fn here(instance: &Instance, settings: ServerSettings) -> Result<Vec<String>, String> {
     let instance = instance.clone();
-    let asked = tokio::task::spawn_blocking(move || instance.refuses(&settings));
+    // Each validation can run initdb. The thread keeps the lock even if the client disconnects.
+    static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let turn = RUNNING.lock().await;
+    let asked = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        instance.refuses(&settings)
+    });
     let told = asked.await.map_err(|error| error.to_string())?;
     told.map_err(|error| error.to_string())
 }

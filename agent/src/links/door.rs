@@ -35,6 +35,14 @@ pub struct Visitor {
     pub from: SocketAddr,
 }
 
+impl Visitor {
+    /// Whether the client that sent `request` has at least the `admin` role.
+    pub fn is_admin<T>(request: &tonic::Request<T>) -> bool {
+        let visitor = request.extensions().get::<Visitor>();
+        visitor.is_some_and(|visitor| visitor.caller.role >= trust::Role::Admin)
+    }
+}
+
 impl std::fmt::Display for Visitor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} at {}", self.caller, self.from.ip())

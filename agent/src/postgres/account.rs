@@ -2,16 +2,11 @@
 
 use super::environment::Environment;
 use super::{InstanceConfig, PgError};
-use nix::unistd::{Gid, Uid, User, getgrouplist, setgid, setgroups, setuid};
+use nix::unistd::{Gid, Uid, User, getgrouplist};
 use std::ffi::CString;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-/// What of the agent's environment a server process may see. Everything else is left out, above all the `PG*`
-/// variables: libpq reads them in the walreceiver too, and would connect elsewhere.
-const KEPT_ENVIRONMENT: [&str; 4] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH"];
 
 /// Who owns the server's files and processes.
 #[derive(Clone, Debug)]
@@ -23,13 +18,11 @@ pub struct Account {
     pub environment: Environment,
     groups: Vec<Gid>,
     home: PathBuf,
-    /// The agent is root and has to become this user for each process it starts.
-    switch: bool,
 }
 
 impl Account {
     /// The agent's own user unless the agent is root, because PostgreSQL refuses to run as root: then the configured
-    /// one, else `postgres`, else the owner of the data directory.
+    /// one, else `postgres`, else the owner of the data directory. Registers the user with [`os_account`].
     pub fn resolve(config: &InstanceConfig) -> Result<Account, PgError> {
         let wrong = |why: String| PgError::Setting {
             name: "os_user".to_owned(),
@@ -68,6 +61,7 @@ impl Account {
                 user.name
             )));
         }
+        os_account::register(&user).map_err(|error| wrong(error.to_string()))?;
         let c_name =
             CString::new(user.name.as_str()).map_err(|_| wrong("the name contains a NUL byte".to_owned()))?;
         let groups = getgrouplist(&c_name, user.gid).unwrap_or_else(|_| vec![user.gid]);
@@ -78,53 +72,18 @@ impl Account {
             groups,
             home: user.dir,
             name: user.name,
-            switch: own.is_root(),
         })
     }
 
-    /// Whoever runs this test.
-    #[cfg(test)]
-    pub fn of_this_process() -> Account {
-        Account {
-            name: String::new(),
-            uid: Uid::effective(),
-            gid: Gid::effective(),
-            environment: Environment::default(),
-            groups: Vec::new(),
-            home: PathBuf::new(),
-            switch: false,
-        }
-    }
-
-    /// A command that will run as this user, with a clean environment, in the root folder. What `before` registers to
-    /// run in the child still has the agent's rights.
-    #[allow(unsafe_code)]
+    /// [`os_account::command`] with this user's login variables.
     pub fn command(&self, program: &Path, before: impl FnOnce(&mut Command)) -> Command {
-        let mut command = Command::new(program);
-        command.env_clear().current_dir("/");
-        for name in KEPT_ENVIRONMENT {
-            if let Some(value) = std::env::var_os(name) {
-                command.env(name, value);
-            }
-        }
-        command
-            .env("HOME", &self.home)
-            .env("USER", &self.name)
-            .env("LOGNAME", &self.name);
-        before(&mut command);
-        if self.switch {
-            let Account { uid, gid, groups, .. } = self.clone();
-            // SAFETY: between fork and exec this makes three system calls and allocates nothing.
-            unsafe {
-                command.pre_exec(move || {
-                    setgroups(&groups)?;
-                    setgid(gid)?;
-                    setuid(uid)?;
-                    Ok(())
-                });
-            }
-        }
-        command
+        os_account::command(program, |command| {
+            command
+                .env("HOME", &self.home)
+                .env("USER", &self.name)
+                .env("LOGNAME", &self.name);
+            before(command);
+        })
     }
 
     /// Whether this user may pass through (or, with `write`, also put files into) a folder with that owner and mode.
@@ -139,25 +98,6 @@ impl Account {
             mode
         };
         granted & wanted == wanted
-    }
-
-    /// Creates `dir` for this user with `mode` if it is not there.
-    pub fn create_dir(&self, dir: &Path, mode: u32) -> Result<(), PgError> {
-        use std::os::unix::fs::DirBuilderExt;
-        match std::fs::DirBuilder::new().mode(mode).create(dir) {
-            Ok(()) => self.own(dir),
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
-            Err(error) => Err(PgError::file("create", dir)(error)),
-        }
-    }
-
-    /// Gives `path` to this user, if the agent can.
-    pub fn own(&self, path: &Path) -> Result<(), PgError> {
-        if !self.switch {
-            return Ok(());
-        }
-        std::os::unix::fs::chown(path, Some(self.uid.as_raw()), Some(self.gid.as_raw()))
-            .map_err(PgError::file("change the owner of", path))
     }
 }
 

@@ -29,7 +29,7 @@ impl Instance {
             "{why}\nIts tablespace directories were renamed in the same way. Remove the suffixes before \
              starting a server on it.\n"
         );
-        if let Err(error) = durable_file::replace(&note, &why, self.account(), 0o600) {
+        if let Err(error) = durable_file::replace(&note, &why, 0o600) {
             tracing::warn!(%error, "could not write the explanation file in the data directory that was set aside");
         }
         rewind::forget_unfinished(&self.config().state_dir)?;
@@ -71,7 +71,7 @@ impl Instance {
             }
             remove_tree(&aside)?;
         }
-        durable_file::remove(&marker)
+        durable_file::remove_private(&marker)
     }
 }
 
@@ -136,7 +136,7 @@ impl Instance {
             self.remove_restored_tablespaces(Some(aside))?;
             self.bring_tablespaces_back(aside)?;
             remove_tree(data_dir)?;
-            std::fs::rename(aside, data_dir).map_err(PgError::file("rename", aside))?;
+            os_account::managed::rename(aside, data_dir).map_err(PgError::file("rename", aside))?;
             durable_file::sync_parent(data_dir)?;
         }
         self.discard_saved_node_files()?;
@@ -150,7 +150,7 @@ pub(super) fn remove_tree(path: &Path) -> Result<(), PgError> {
     if let Some(wal) = wal_elsewhere(path) {
         remove_tree(&wal)?;
     }
-    match std::fs::remove_dir_all(path) {
+    match os_account::managed::remove_dir_all(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(PgError::file("remove", path)(error))
         }

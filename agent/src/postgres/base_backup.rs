@@ -70,7 +70,7 @@ impl Instance {
             let file = place.join(name);
             if !file.exists() {
                 let text = "# The source server keeps its configuration outside its data directory.\n";
-                durable_file::replace(&file, text, self.account(), CONF_MODE)?;
+                durable_file::replace(&file, text, CONF_MODE)?;
             }
         }
         Ok(())

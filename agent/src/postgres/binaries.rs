@@ -2,10 +2,10 @@
 
 use super::PgError;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 /// The major versions whose control file and behaviour are known here.
-pub(super) const SUPPORTED: std::ops::RangeInclusive<u32> = 13..=18;
+pub const SUPPORTED: std::ops::RangeInclusive<u32> = 13..=18;
 
 /// Where distributions put the server's programs: a folder per major version between the two parts.
 const PLACES: [(&str, &str); 3] = [
@@ -54,7 +54,7 @@ impl Binaries {
 
     /// Asks the `postgres` in `dir` for its version; `None` where there is none that answers.
     pub(super) fn inspect(dir: &Path) -> Option<Binaries> {
-        let output = Command::new(dir.join("postgres"))
+        let output = os_account::command(&dir.join("postgres"), |_| {})
             .arg("--version")
             .stdin(Stdio::null())
             .output()
@@ -106,7 +106,7 @@ pub fn find_programs(dir: Option<&Path>, major: u32) -> Result<PathBuf, PgError>
 
 /// The major version that made a data directory, if it says so.
 pub(super) fn data_version(data_dir: &Path) -> Option<u32> {
-    std::fs::read_to_string(data_dir.join("PG_VERSION"))
+    os_account::managed::read_to_string(data_dir.join("PG_VERSION"))
         .ok()?
         .trim()
         .parse()

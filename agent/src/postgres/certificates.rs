@@ -83,7 +83,7 @@ impl Instance {
 
     /// True if a file has changed.
     pub(super) fn write_certificates(&self) -> Result<bool, PgError> {
-        let (config, account) = (self.config(), self.account());
+        let config = self.config();
         let Some(Known { own, .. }) = self.known() else {
             // Without a secret it believes what servers say, as long as others are without one, too.
             for file in [authorities(config), chain(config), key(config)] {
@@ -91,11 +91,11 @@ impl Instance {
             }
             return Ok(false);
         };
-        account.create_dir(&config.beside(FOLDER), 0o755)?;
-        let mut changed = durable_file::replace(&authorities(config), own.authorities, account, 0o644)?;
+        durable_file::ensure_dir(&config.beside(FOLDER), 0o755)?;
+        let mut changed = durable_file::replace(&authorities(config), own.authorities, 0o644)?;
         // The key first: a server that reads in between keeps what it has, since they do not fit.
-        changed |= durable_file::replace(&key(config), own.key, account, 0o600)?;
-        changed |= durable_file::replace(&chain(config), own.chain, account, 0o644)?;
+        changed |= durable_file::replace(&key(config), own.key, 0o600)?;
+        changed |= durable_file::replace(&chain(config), own.chain, 0o644)?;
         Ok(changed)
     }
 

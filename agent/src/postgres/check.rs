@@ -20,9 +20,10 @@ use std::process::{Command, Stdio};
 /// When there are no fitting programs, or they cannot be run.
 pub fn refused_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError> {
     config.check()?;
-    let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
     let account = Account::resolve(config)?;
-    let folder = Folder::make(&account)?;
+    // This runs a program, so the account must be registered first.
+    let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
+    let folder = Folder::make()?;
     let mut refused = refused_parameters(config, &binaries, &account, &folder.0)?;
     if !config.hba.is_empty() {
         refused.extend(refused_rules(config, &binaries, &account, &folder.0)?);
@@ -82,19 +83,17 @@ impl Instance {
 struct Folder(std::path::PathBuf);
 
 impl Folder {
-    fn make(account: &Account) -> Result<Folder, PgError> {
+    fn make() -> Result<Folder, PgError> {
         let path = std::env::temp_dir().join(format!("pgctl-check-{}", uuid::Uuid::new_v4()));
-        std::fs::create_dir(&path).map_err(PgError::file("create", &path))?;
-        let folder = Folder(path);
-        account.own(&folder.0)?;
-        Ok(folder)
+        os_account::managed::create_dir(&path, 0o700).map_err(PgError::file("create", &path))?;
+        Ok(Folder(path))
     }
 }
 
 impl Drop for Folder {
     fn drop(&mut self) {
         // What is left of it is a few files of no value.
-        let _ = std::fs::remove_dir_all(&self.0);
+        let _ = os_account::managed::remove_dir_all(&self.0);
     }
 }
 
@@ -114,7 +113,7 @@ fn refused_parameters(
             .iter()
             .map(|(name, value)| format!("{name} = {}\n", quote_setting(value)))
             .collect();
-        std::fs::write(&file, lines).map_err(PgError::file("write", &file))?;
+        os_account::write(&file, lines).map_err(PgError::file("write", &file))?;
         let mut command = account.command(&postgres, |_| {});
         command.arg("-D").arg(folder);
         let before = left.len();
@@ -145,7 +144,7 @@ fn refused_rules(
     folder: &Path,
 ) -> Result<Vec<String>, PgError> {
     let (data, rules) = (folder.join("data"), folder.join("rules"));
-    std::fs::write(&rules, config.hba.join("\n") + "\n").map_err(PgError::file("write", &rules))?;
+    os_account::write(&rules, config.hba.join("\n") + "\n").map_err(PgError::file("write", &rules))?;
     let mut initdb = account.command(&binaries.program("initdb"), |_| {});
     initdb.args([
         "--no-sync",

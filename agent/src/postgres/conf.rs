@@ -92,9 +92,9 @@ impl Instance {
     /// The same for a server that runs, which need not wait for the disk: what changes with every primary, and is written anew at each
     /// start, is safe there after [`flush_configuration`](Instance::flush_configuration).
     pub(super) fn put_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
-        let (data_dir, account) = (&self.config().data_dir, self.account());
+        let data_dir = &self.config().data_dir;
         let password = self.passfile_content(conf);
-        durable_file::replace_at_once(&passfile(self.config()), &password, account, MODE)?;
+        durable_file::replace_at_once(&passfile(self.config()), &password, MODE)?;
         self.take_configuration_over()?;
         let mut changed = self.write_certificates()?;
         changed |= self.write_door(conf)?;
@@ -104,7 +104,7 @@ impl Instance {
             self.clean_auto_conf(conf)?;
         }
         let text = self.render(conf);
-        changed |= durable_file::replace_at_once(&data_dir.join(INCLUDE_FILE), &text, account, MODE)?;
+        changed |= durable_file::replace_at_once(&data_dir.join(INCLUDE_FILE), &text, MODE)?;
         changed |= self.write_include_line()?;
         self.remember_conf(conf);
         self.look_at_effects();
@@ -114,14 +114,14 @@ impl Instance {
     /// Makes the agent's include file the last line of `postgresql.conf`; true if it was not.
     pub(super) fn write_include_line(&self) -> Result<bool, PgError> {
         let main = self.config().data_dir.join("postgresql.conf");
-        let content = std::fs::read(&main).map_err(PgError::file("read", &main))?;
-        durable_file::replace(&main, with_include_last(&content), self.account(), MODE)
+        let content = os_account::read(&main).map_err(PgError::file("read", &main))?;
+        durable_file::replace(&main, with_include_last(&content), MODE)
     }
 
     pub(super) fn flush_configuration(&self) -> Result<(), PgError> {
         let include = self.config().data_dir.join(INCLUDE_FILE);
         for path in [&passfile(self.config()), &include] {
-            let flushed = std::fs::File::open(path).and_then(|file| file.sync_all());
+            let flushed = os_account::open(path).and_then(|file| file.sync_all());
             flushed.map_err(PgError::file("flush", path))?;
         }
         durable_file::sync_parent(&include)
@@ -160,7 +160,7 @@ impl Instance {
     /// to `postgresql.conf`.
     pub(super) fn clean_auto_conf(&self, conf: &ServerConf) -> Result<(), PgError> {
         let path = self.config().data_dir.join("postgresql.auto.conf");
-        let Ok(content) = std::fs::read(&path) else {
+        let Ok(content) = os_account::read(&path) else {
             return Ok(());
         };
         self.take_configuration_over()?;
@@ -180,14 +180,14 @@ impl Instance {
             .collect();
         if !moved.is_empty() {
             let main = self.config().data_dir.join("postgresql.conf");
-            let mut text = std::fs::read(&main).map_err(PgError::file("read", &main))?;
+            let mut text = os_account::read(&main).map_err(PgError::file("read", &main))?;
             if !text.ends_with(b"\n") {
                 text.push(b'\n');
             }
             text.extend_from_slice(moved.as_bytes());
-            durable_file::replace(&main, text, self.account(), MODE)?;
+            durable_file::replace(&main, text, MODE)?;
         }
-        durable_file::replace(&path, &kept, self.account(), MODE)?;
+        durable_file::replace(&path, &kept, MODE)?;
         Ok(())
     }
 
@@ -275,7 +275,7 @@ impl Instance {
             (hba::REFUSED_FILE, hba::refused(conf.refuse_clients)),
             (CLIENTS_FILE, &setting),
         ] {
-            changed |= durable_file::replace_at_once(&data_dir.join(name), text, self.account(), MODE)?;
+            changed |= durable_file::replace_at_once(&data_dir.join(name), text, MODE)?;
         }
         Ok(changed)
     }
@@ -299,12 +299,12 @@ impl Instance {
             ),
         ] {
             let path = data_dir.join(name);
-            let content = match std::fs::read(&path) {
+            let content = match os_account::read(&path) {
                 Ok(content) => content,
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
                 Err(error) => return Err(PgError::file("read", &path)(error)),
             };
-            changed |= durable_file::replace(&path, hba::with_block(&content, &block), account, MODE)?;
+            changed |= durable_file::replace(&path, hba::with_block(&content, &block), MODE)?;
         }
         Ok(changed)
     }
@@ -320,7 +320,7 @@ fn section<'a>(text: &mut String, title: &str, settings: impl Iterator<Item = (&
 }
 
 fn settings_in(path: &Path) -> BTreeMap<String, String> {
-    let content = std::fs::read(path).unwrap_or_default();
+    let content = os_account::read(path).unwrap_or_default();
     parse_settings(&String::from_utf8_lossy(&content))
 }
 
@@ -364,7 +364,7 @@ pub(super) struct SettingLine {
 /// followed ten deep, as PostgreSQL does.
 pub(super) fn setting_lines(main: &Path) -> Vec<SettingLine> {
     fn follow(file: &Path, depth: usize, lines: &mut Vec<SettingLine>) {
-        let content = std::fs::read(file).unwrap_or_default();
+        let content = os_account::read(file).unwrap_or_default();
         let folder = file.parent().unwrap_or(Path::new("/"));
         for (at, line) in content.split(|byte| *byte == b'\n').enumerate() {
             let Some((name, value)) = parse_setting(&String::from_utf8_lossy(line)) else {

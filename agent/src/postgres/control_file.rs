@@ -50,7 +50,7 @@ pub fn read(data_dir: &Path) -> Result<Option<ControlData>, PgError> {
         if turn > 0 {
             std::thread::sleep(PAUSE);
         }
-        let bytes = match std::fs::read(&path) {
+        let bytes = match os_account::managed::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if is_absence(&error) => return Ok(None),
             Err(error) => return Err(PgError::file("read", &path)(error)),

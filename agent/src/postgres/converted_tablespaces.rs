@@ -62,7 +62,7 @@ impl Instance {
                 continue;
             };
             let next = with_ending(&space.link, ".pgctl-new");
-            std::os::unix::fs::symlink(home, &next).map_err(PgError::file("create", &next))?;
+            os_account::symlink(home, &next).map_err(PgError::file("create", &next))?;
             rename(&next, &space.link)?;
             if let Some(folder) = server_folder(&space.location, major)? {
                 rename(&folder, &home.join(folder.file_name().unwrap_or_default()))?;

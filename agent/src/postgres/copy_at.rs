@@ -64,13 +64,8 @@ impl Instance {
             slot(),
             pg_quote::setting(&upstream),
         );
-        durable_file::replace(
-            &copy.join("postgresql.auto.conf"),
-            settings,
-            self.account(),
-            0o600,
-        )?;
-        durable_file::replace(&copy.join("standby.signal"), "", self.account(), 0o600)?;
+        durable_file::replace(&copy.join("postgresql.auto.conf"), settings, 0o600)?;
+        durable_file::replace(&copy.join("standby.signal"), "", 0o600)?;
         let log = copy.join("copy.log");
         let control = |action: &str| Program::new("pg_ctl").arg(action).arg("--pgdata").arg(&copy);
         let start = control("start").arg("--no-wait").arg("--log").arg(&log);
@@ -94,7 +89,7 @@ impl Instance {
                 break;
             }
             if begun.elapsed() > STARTS_WITHIN && !copy.join("postmaster.pid").exists() {
-                let text = std::fs::read_to_string(&log).unwrap_or_default();
+                let text = os_account::read_to_string(&log).unwrap_or_default();
                 let said = telling_lines(&redact::server_log(&text), 4).join(" | ");
                 return Err(PgError::StartFailed { said, log });
             }

@@ -5,7 +5,6 @@
 //! server runs. A directory that is renamed, or moved with its disk, keeps its mark.
 
 use super::PgError;
-use super::account::Account;
 use super::durable_file::sync_parent;
 use crate::sealed::{self, Sealed};
 use agent_core::ids::DataId;
@@ -62,7 +61,7 @@ impl FileId {
 pub(super) fn read(data_dir: &Path) -> DataMark {
     let path = data_dir.join(FILE);
     let read = || {
-        let bytes = std::fs::read(&path).ok()?;
+        let bytes = os_account::managed::read(&path).ok()?;
         let Sealed::Whole(text) = sealed::open(&bytes) else {
             return None;
         };
@@ -77,28 +76,25 @@ pub(super) fn read(data_dir: &Path) -> DataMark {
 }
 
 /// Gives the directory a mark of its own if it has none.
-pub(super) fn ensure(data_dir: &Path, account: &Account) -> Result<DataMark, PgError> {
+pub(super) fn ensure(data_dir: &Path) -> Result<DataMark, PgError> {
     let found = read(data_dir);
     if found.id.is_some() {
         return Ok(found);
     }
-    write(data_dir, account, DataId(rand::random()), found.strayed)
+    write(data_dir, DataId(rand::random()), found.strayed)
 }
 
 /// Notes that nothing in the directory counts, until it was rewound or replaced.
-pub(super) fn stray(data_dir: &Path, account: &Account, why: &str) -> Result<(), PgError> {
+pub(super) fn stray(data_dir: &Path, why: &str) -> Result<(), PgError> {
     let id = read(data_dir).id.unwrap_or_else(|| DataId(rand::random()));
-    write(data_dir, account, id, Some(why.to_owned())).map(drop)
+    write(data_dir, id, Some(why.to_owned())).map(drop)
 }
 
-fn write(
-    data_dir: &Path,
-    account: &Account,
-    id: DataId,
-    strayed: Option<String>,
-) -> Result<DataMark, PgError> {
+fn write(data_dir: &Path, id: DataId, strayed: Option<String>) -> Result<DataMark, PgError> {
     let path = data_dir.join(FILE);
     let aside = data_dir.join(format!("{FILE}.new"));
+    // An interrupted write by an earlier release can leave a file that root owns.
+    super::durable_file::remove(&aside)?;
     let create = || {
         let mut options = OpenOptions::new();
         options
@@ -108,9 +104,7 @@ fn write(
             .mode(0o600)
             .open(&aside)
     };
-    let mut file: File = create().map_err(PgError::file("create", &aside))?;
-    // Whoever copies the directory reads it as the server's user.
-    account.own(&aside)?;
+    let mut file: File = os_account::scope(create).map_err(PgError::file("create", &aside))?;
     let mut fill = || {
         let written = Written {
             id,
@@ -119,7 +113,7 @@ fn write(
         };
         file.write_all(sealed::seal(&serde_json::to_string(&written)?).as_bytes())?;
         file.sync_all()?;
-        std::fs::rename(&aside, &path)
+        os_account::rename(&aside, &path)
     };
     fill().map_err(PgError::file("write", &path))?;
     sync_parent(&path)?;
@@ -152,10 +146,6 @@ pub(super) fn newest_timeline(data_dir: &Path) -> Option<TimelineId> {
 mod tests {
     use super::*;
 
-    fn account() -> Account {
-        Account::of_this_process()
-    }
-
     #[test]
     fn a_directory_keeps_its_mark_when_it_is_renamed_and_a_copy_gets_another() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -166,23 +156,23 @@ mod tests {
         );
         std::fs::create_dir(&first).expect("a folder");
         assert_eq!(read(&first), DataMark::default());
-        let mark = ensure(&first, &account()).expect("written");
+        let mark = ensure(&first).expect("written");
         assert!(mark.id.is_some());
-        assert_eq!(ensure(&first, &account()).expect("read"), mark);
+        assert_eq!(ensure(&first).expect("read"), mark);
         std::fs::rename(&first, &moved).expect("renamed");
         assert_eq!(read(&moved), mark);
 
         std::fs::create_dir(&copy).expect("a folder");
         std::fs::copy(moved.join(FILE), copy.join(FILE)).expect("copied");
         assert_eq!(read(&copy).id, None);
-        assert_ne!(ensure(&copy, &account()).expect("written").id, mark.id);
+        assert_ne!(ensure(&copy).expect("written").id, mark.id);
     }
 
     #[test]
     fn that_it_strayed_stays_until_another_mark_takes_its_place() {
         let folder = tempfile::tempdir().expect("a folder");
-        let mark = ensure(folder.path(), &account()).expect("written");
-        stray(folder.path(), &account(), "pg_promote").expect("written");
+        let mark = ensure(folder.path()).expect("written");
+        stray(folder.path(), "pg_promote").expect("written");
         let strayed = read(folder.path());
         assert_eq!(
             (strayed.id, strayed.strayed.as_deref()),
@@ -190,7 +180,7 @@ mod tests {
         );
         // As pg_rewind does, which copies its source's into the same file.
         let source = tempfile::tempdir().expect("a folder");
-        ensure(source.path(), &account()).expect("written");
+        ensure(source.path()).expect("written");
         std::fs::copy(source.path().join(FILE), folder.path().join(FILE)).expect("copied");
         assert_eq!(read(folder.path()), DataMark::default());
     }
@@ -198,7 +188,7 @@ mod tests {
     #[test]
     fn damage_is_as_good_as_no_mark() {
         let folder = tempfile::tempdir().expect("a folder");
-        ensure(folder.path(), &account()).expect("written");
+        ensure(folder.path()).expect("written");
         std::fs::write(folder.path().join(FILE), "sealed\n{}\n00000000\n").expect("written");
         assert_eq!(read(folder.path()), DataMark::default());
     }

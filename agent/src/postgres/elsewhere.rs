@@ -45,11 +45,11 @@ impl Instance {
             let beside = place.with_file_name(name);
             let old = settings.get(key).map_or(beside, PathBuf::from);
             if !data_dir.join(name).exists() && old.exists() {
-                let content = std::fs::read(&old).map_err(PgError::file("read", &old))?;
-                durable_file::replace(&data_dir.join(name), content, self.account(), MODE)?;
+                let content = os_account::read(&old).map_err(PgError::file("read", &old))?;
+                durable_file::replace(&data_dir.join(name), content, MODE)?;
             }
         }
-        durable_file::replace(&main, taken_over(&place, &settings), self.account(), MODE)?;
+        durable_file::replace(&main, taken_over(&place, &settings), MODE)?;
         tracing::info!(from = %place.display(), "imported the server configuration");
         Ok(())
     }
@@ -62,11 +62,11 @@ impl Instance {
         let data_dir = &self.config().data_dir;
         let main = data_dir.join("postgresql.conf");
         let text = taken_over(&main, &settings_in(&main));
-        durable_file::replace(&new.join("postgresql.conf"), text, self.account(), MODE)?;
+        durable_file::replace(&new.join("postgresql.conf"), text, MODE)?;
         for name in ["postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"] {
             let old = data_dir.join(name);
-            let content = std::fs::read(&old).map_err(PgError::file("read", &old))?;
-            durable_file::replace(&new.join(name), content, self.account(), MODE)?;
+            let content = os_account::read(&old).map_err(PgError::file("read", &old))?;
+            durable_file::replace(&new.join(name), content, MODE)?;
         }
         Ok(())
     }

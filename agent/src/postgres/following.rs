@@ -259,7 +259,7 @@ impl Instance {
     }
 
     fn leads_on_disk(&self) -> Option<Leads> {
-        let text = std::fs::read_to_string(self.config().data_dir.join(INCLUDE_FILE)).ok()?;
+        let text = os_account::read_to_string(self.config().data_dir.join(INCLUDE_FILE)).ok()?;
         let settings = parse_settings(&text);
         Some(Leads {
             upstream: upstream_in(settings.get("primary_conninfo")?)?,

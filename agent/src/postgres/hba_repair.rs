@@ -21,7 +21,7 @@ impl Instance {
                     .map(|at| at.elapsed());
                 let settled = !matches!(age, Ok(Ok(age)) if age < SETTLED);
                 settled
-                    && std::fs::read(&path).is_ok_and(|content| match *name {
+                    && os_account::read(&path).is_ok_and(|content| match *name {
                         "postgresql.conf" => !String::from_utf8_lossy(&content).contains(INCLUDE_FILE),
                         _ => !hba::begins_with_block(&content),
                     })

@@ -183,7 +183,7 @@ impl Instance {
                 }
                 Step::Queue => {
                     durable_file::remove(&status(timeline, "done"))?;
-                    wake |= durable_file::replace_at_once(&ready, "", self.account(), 0o600)?;
+                    wake |= durable_file::replace_at_once(&ready, "", 0o600)?;
                 }
                 Step::Withdraw => wake |= self.withdraw(timeline)?,
                 Step::Wait => {}
@@ -200,7 +200,7 @@ impl Instance {
     fn withdraw(&self, timeline: TimelineId) -> Result<bool, PgError> {
         let [ready, done] =
             ["ready", "done"].map(|status| status_path(&self.config().data_dir, timeline, status));
-        match std::fs::rename(&ready, done) {
+        match os_account::rename(&ready, done) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(PgError::file("rename", &ready)(error)),

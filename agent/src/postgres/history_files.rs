@@ -42,7 +42,7 @@ pub(super) fn remove_trailing_placeholders(data_dir: &Path) -> Result<(), PgErro
             if !is_unreachable(data_dir, last) {
                 break;
             }
-            std::fs::rename(&path, path.with_extension("unreachable"))
+            os_account::rename(&path, path.with_extension("unreachable"))
                 .map_err(PgError::file("rename", &path))?;
             tracing::warn!(
                 timeline = last.0,
@@ -80,12 +80,7 @@ impl Instance {
             None => TimelineHistory::PORTABLE_PLACEHOLDER,
         };
         let path = |timeline| wal_files::history_path(&self.config().data_dir, timeline);
-        durable_file::replace_all(
-            &timelines.map(path).collect::<Vec<_>>(),
-            content,
-            self.account(),
-            0o600,
-        )
+        durable_file::replace_all(&timelines.map(path).collect::<Vec<_>>(), content, 0o600)
     }
 }
 

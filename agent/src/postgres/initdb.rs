@@ -78,19 +78,19 @@ impl Instance {
         self.finish_setting_aside()?;
         self.finish_deletion()?;
         self.remove_unfinished_tablespaces(&place)?;
-        match std::fs::remove_dir_all(&place) {
+        match os_account::managed::remove_dir_all(&place) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(PgError::file("remove", &place)(error));
             }
             _ => {}
         }
         if let Some(parent) = place.parent() {
-            std::fs::create_dir_all(parent).map_err(PgError::file("create", parent))?;
+            os_account::managed::create_parents(&place).map_err(PgError::file("create", parent))?;
         }
         if let Some(why) = super::data_dir::blocked_way(&place, self.account()) {
             return Err(PgError::Unusable { path: place, why });
         }
-        self.account().create_dir(&place, 0o700)?;
+        durable_file::ensure_dir(&place, 0o700)?;
         Ok(place)
     }
 
@@ -99,10 +99,10 @@ impl Instance {
         let data_dir = &self.config().data_dir;
         self.place_wal(place)?;
         let left = self.settle_tablespaces(place)?;
-        std::fs::rename(place, data_dir).map_err(PgError::file("install", data_dir))?;
+        os_account::managed::rename(place, data_dir).map_err(PgError::file("install", data_dir))?;
         durable_file::sync_parent(data_dir)?;
         for folder in left {
-            if let Err(error) = std::fs::remove_dir_all(&folder) {
+            if let Err(error) = os_account::managed::remove_dir_all(&folder) {
                 tracing::warn!(folder = %folder.display(), %error, "could not remove an empty directory; the next base backup removes it");
             }
         }

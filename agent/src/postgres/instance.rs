@@ -73,8 +73,9 @@ impl Instance {
     /// When no programs of a fitting version are there, the user cannot be used, or a setting has an impossible value.
     pub fn open(config: InstanceConfig, credentials: Credentials) -> Result<Instance, PgError> {
         config.check()?;
-        let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
         let account = Account::resolve(&config)?;
+        // This runs a program, so the account must be registered first.
+        let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
         let cgroup = Cgroup::prepare(&config.cluster_name, &config.node_name, &config.data_dir);
         let target = Arc::new(KillTarget::new(&config.data_dir, cgroup, &config.state_dir));
         Ok(Instance {

@@ -108,7 +108,7 @@ impl Instance {
         super::history_files::remove_trailing_placeholders(data_dir)?;
         // A leftover request would promote a server that was only to be started.
         durable_file::remove(&data_dir.join(super::promote::PROMOTE_SIGNAL))?;
-        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", self.account(), 0o600)?;
+        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
         Ok(())
     }
 

@@ -128,7 +128,7 @@ mod walsender;
 mod write_progress;
 
 pub use base_backup_stream::{BaseBackupStream, Wanted};
-pub use binaries::find_programs;
+pub use binaries::{SUPPORTED, find_programs};
 pub use check::refused_settings;
 pub use conf_text::{quote_name, sql_literal, write_conninfo};
 pub use config::{

@@ -4,7 +4,6 @@
 //! They are saved in the state directory before the data directory is rewound or moved, and written back before its
 //! replacement can be started. The saved copy therefore survives an interruption at any point.
 
-use super::account::Account;
 use super::conf_text::parse_setting;
 use super::{Instance, PgError, durable_file};
 use serde::{Deserialize, Serialize};
@@ -269,7 +268,7 @@ impl NodeFiles {
         Ok(collector.files)
     }
 
-    fn write(&self, root: &Path, account: &Account) -> Result<(), PgError> {
+    fn write(&self, root: &Path) -> Result<(), PgError> {
         for (name, entry) in &self.entries {
             let parent = Handle::open(root, name.parent().unwrap_or(name))?;
             let (Some(parent), Some(file_name)) = (&parent, name.file_name()) else {
@@ -282,9 +281,9 @@ impl NodeFiles {
             }
             match entry {
                 Entry::Absent => continue,
-                Entry::Directory => account.create_dir(&path, 0o700)?,
+                Entry::Directory => durable_file::ensure_dir(&path, 0o700)?,
                 Entry::File(content) => {
-                    durable_file::replace(&path, content, account, 0o600)?;
+                    durable_file::replace(&path, content, 0o600)?;
                 }
                 Entry::Link(target) => {
                     std::os::unix::fs::symlink(target, &path).map_err(PgError::file("create", &path))?;
@@ -314,12 +313,15 @@ impl Instance {
             return Ok(());
         }
         let path = self.config().state_dir.join(SAVED);
-        let text = serde_json::to_string(&NodeFiles::collect(self.data_dir(), root)?)
+        let files = os_account::scope(|| Ok(NodeFiles::collect(self.data_dir(), root)))
+            .map_err(PgError::file("read", root))??;
+        let text = serde_json::to_string(&files)
             .map_err(io::Error::from)
             .map_err(PgError::file("write", &path))?;
         let temporary = path.with_extension("new");
         durable_file::write_private(&temporary, &text)?;
-        super::tablespaces::rename(&temporary, &path)
+        fs::rename(&temporary, &path).map_err(PgError::file("rename", &temporary))?;
+        durable_file::sync_parent(&path)
     }
 
     /// Writes the saved files, if any, into a directory that cannot be started yet.
@@ -327,7 +329,9 @@ impl Instance {
         let path = self.config().state_dir.join(SAVED);
         let read = || -> io::Result<NodeFiles> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
         match read() {
-            Ok(files) => files.write(root, self.account()),
+            Ok(files) => {
+                os_account::scope(|| Ok(files.write(root))).map_err(PgError::file("write to", root))?
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             Err(error) => Err(PgError::file("read", &path)(error)),
         }
@@ -338,7 +342,7 @@ impl Instance {
         if self.half_rewound() {
             return Ok(());
         }
-        durable_file::remove(&self.config().state_dir.join(SAVED))
+        durable_file::remove_private(&self.config().state_dir.join(SAVED))
     }
 }
 
@@ -364,7 +368,7 @@ mod tests {
         put(&other, "a.conf", "");
         let files = NodeFiles::collect(&data, &data).expect("collected");
         std::os::unix::fs::symlink(&other, data.join("d")).expect("a link");
-        files.write(&data, &Account::of_this_process()).expect("written");
+        files.write(&data).expect("written");
         assert!(other.join("a.conf").exists());
     }
 
@@ -413,7 +417,7 @@ mod tests {
         }
 
         let files = NodeFiles::collect(&data, &old).expect("collected");
-        files.write(&new, &Account::of_this_process()).expect("written");
+        files.write(&new).expect("written");
 
         let read = |name: &str| fs::read(new.join(name)).expect(name);
         for name in own {

@@ -236,7 +236,7 @@ impl Instance {
         let marked = tokio::task::spawn_blocking(move || {
             let data_dir = &instance.config().data_dir;
             instance.remember_strayed(data_mark::newest_timeline(data_dir));
-            data_mark::stray(data_dir, instance.account(), &why)
+            data_mark::stray(data_dir, &why)
         });
         marked.await.map_err(|error| PgError::Process {
             action: "mark the data directory".to_owned(),
@@ -400,7 +400,7 @@ impl Instance {
                 let external_standby = super::running::is_external_standby(data_dir);
                 let slot_names = super::logical_slots::slot_names(data_dir);
                 if running {
-                    let mark = data_mark::ensure(data_dir, instance.account()).unwrap_or_else(|error| {
+                    let mark = data_mark::ensure(data_dir).unwrap_or_else(|error| {
                         tracing::warn!(%error, "could not write the identity marker of the data directory; the node does \
                              not count as in sync");
                         data_mark::read(data_dir)

@@ -49,7 +49,7 @@ impl Instance {
         let data_dir = &self.config().data_dir;
         match is_copy(data_dir, slot) {
             true => Ok(()),
-            false => mark_as_copy(data_dir, slot, self.account()),
+            false => mark_as_copy(data_dir, slot),
         }
     }
 

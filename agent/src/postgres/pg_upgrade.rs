@@ -229,7 +229,7 @@ impl Instance {
         rename(&successor.empty(), &place)?;
         let data_dir = &self.config().data_dir;
         if successor.transfer == Transfer::Swap {
-            durable_file::replace(&data_dir.join(MOVES), "", self.account(), 0o600)?;
+            durable_file::replace(&data_dir.join(MOVES), "", 0o600)?;
         }
         let done = self.pg_upgrade(successor, data_dir, &place, &[]).await;
         if let Err(error) = done {
@@ -435,7 +435,7 @@ fn lists(place: &Path) -> String {
     };
     let mut told = String::new();
     for list in entries(newest).filter(|path| path.extension().is_some_and(|ending| ending == "txt")) {
-        let text = std::fs::read_to_string(&list).unwrap_or_default();
+        let text = os_account::read_to_string(&list).unwrap_or_default();
         for line in text.lines().filter(|line| !line.trim().is_empty()).take(FOUND) {
             told.push_str(" | ");
             told.push_str(line.trim());
@@ -445,6 +445,6 @@ fn lists(place: &Path) -> String {
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), PgError> {
-    std::fs::rename(from, to).map_err(PgError::file("rename", from))?;
+    os_account::managed::rename(from, to).map_err(PgError::file("rename", from))?;
     durable_file::sync_parent(to)
 }

@@ -318,10 +318,10 @@ impl Instance {
     }
 
     fn startup_log(&self) -> Result<std::fs::File, PgError> {
-        self.account().create_dir(&self.config().beside(".log"), 0o750)?;
+        super::durable_file::ensure_dir(&self.config().beside(".log"), 0o750)?;
         let path = self.log_path();
         // The one before is kept as well: it may tell why this start became necessary.
-        match std::fs::rename(&path, path.with_extension("log.1")) {
+        match os_account::managed::rename(&path, path.with_extension("log.1")) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(PgError::file("rename", &path)(error));
             }
@@ -329,9 +329,7 @@ impl Instance {
         }
         let mut options = OpenOptions::new();
         options.create_new(true).append(true).mode(0o640);
-        let log = options.open(&path).map_err(PgError::file("create", &path))?;
-        self.account().own(&path)?;
-        Ok(log)
+        os_account::managed::open(&path, &options, 0).map_err(PgError::file("create", &path))
     }
 
     /// The server's logs, with their sizes, the newest first.
@@ -358,7 +356,7 @@ impl Instance {
         let before = self.memory().logs_before();
         let mut text = String::new();
         for (path, _) in self.logs() {
-            let content = std::fs::read(&path).unwrap_or_default();
+            let content = os_account::read(&path).unwrap_or_default();
             let from = before
                 .iter()
                 .find(|(known, _)| *known == path)
@@ -373,7 +371,7 @@ impl Instance {
     pub(super) fn log_tail(&self) -> (String, PathBuf) {
         let newest = self.logs().into_iter().find(|(_, length)| *length > 0);
         let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
-        let bytes = std::fs::read(&path).unwrap_or_default();
+        let bytes = os_account::read(&path).unwrap_or_default();
         let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL)..]).into_owned();
         (
             telling_lines(&redact::server_log(&tail), TAIL_LINES).join(" | "),
@@ -389,7 +387,7 @@ pub(super) struct PidFile {
 }
 
 pub(super) fn pid_file(path: &Path) -> Option<PidFile> {
-    let content = std::fs::read_to_string(path).ok()?;
+    let content = os_account::managed::read_to_string(path).ok()?;
     let mut lines = content.lines();
     let pid = lines.next()?.trim().parse().ok()?;
     Some(PidFile {

@@ -67,7 +67,7 @@ impl Instance {
             instance.reserve_timelines(reserved)?;
             crate::failpoint::reach("promotion-timeline-reserved");
             let path = instance.config().data_dir.join(PROMOTE_SIGNAL);
-            durable_file::replace_at_once(&path, "", instance.account(), 0o600)?;
+            durable_file::replace_at_once(&path, "", 0o600)?;
             Ok(())
         });
         preparing.await.map_err(|error| PgError::Process {

@@ -164,7 +164,7 @@ impl Instance {
 
     /// Makes a comment of a line that has no effect, so that it can still be read there.
     fn comment_out(&self, file: &Path, number: usize, why: &str) -> Result<(), PgError> {
-        let content = std::fs::read(file).map_err(PgError::file("read", file))?;
+        let content = os_account::read(file).map_err(PgError::file("read", file))?;
         let mut lines: Vec<Vec<u8>> = content.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
         let Some(line) = number.checked_sub(1).and_then(|at| lines.get_mut(at)) else {
             return Ok(());
@@ -178,7 +178,7 @@ impl Instance {
         comment.append(line);
         *line = comment;
         let metadata = std::fs::metadata(file).map_err(PgError::file("read", file))?;
-        durable_file::replace(file, lines.join(&b'\n'), self.account(), metadata.mode() & 0o777)?;
+        durable_file::replace(file, lines.join(&b'\n'), metadata.mode() & 0o777)?;
         let told = format!("\"{shown}\", line {number} of {}: {why}", file.display());
         tracing::error!(
             line = shown,
@@ -201,7 +201,7 @@ impl Instance {
         if let Some(included) = included.filter(|included| *included != file) {
             return self.comment_out(included, number, why);
         }
-        let content = std::fs::read(&file).map_err(PgError::file("read", &file))?;
+        let content = os_account::read(&file).map_err(PgError::file("read", &file))?;
         let line = number
             .checked_sub(1)
             .and_then(|at| content.split(|byte| *byte == b'\n').nth(at))

@@ -3,7 +3,7 @@
 use super::{Instance, PgError};
 use crate::ports::PlaceTablespace;
 use std::future::Future;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// What a copy must not have of the server that was backed up.
 const LEFT_OUT: [&str; 4] = [
@@ -57,8 +57,6 @@ impl Instance {
             for name in LEFT_OUT {
                 super::durable_file::remove(&place.join(name))?;
             }
-            instance.own_all(&place)?;
-            instance.own_tablespaces(&place)?;
             instance.restore_node_files(&place)?;
             // What is in it goes to disk when the server starts: it finds that it was not shut down.
             instance.finish(&place)
@@ -67,18 +65,5 @@ impl Instance {
             action: "move the restored backup into place".to_owned(),
             source: std::io::Error::other(error),
         })?
-    }
-
-    /// Gives everything below `folder` to the server's user.
-    pub(super) fn own_all(&self, folder: &Path) -> Result<(), PgError> {
-        let entries = std::fs::read_dir(folder).map_err(PgError::file("list", folder))?;
-        for entry in entries.flatten() {
-            let path = entry.path();
-            self.account().own(&path)?;
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                self.own_all(&path)?;
-            }
-        }
-        self.account().own(folder)
     }
 }

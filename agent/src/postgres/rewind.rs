@@ -121,7 +121,7 @@ impl Instance {
             if changing {
                 return Err(error);
             }
-            durable_file::remove(&mark)?;
+            durable_file::remove_private(&mark)?;
             self.discard_saved_node_files()?;
             // What it says of its source is in the words of that server's locale: the source itself tells whether it was at fault.
             return Err(match self.open_source(from).await {
@@ -130,8 +130,8 @@ impl Instance {
             });
         }
         self.restore_node_files(data_dir)?;
-        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", self.account(), 0o600)?;
-        durable_file::remove(&mark)?;
+        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
+        durable_file::remove_private(&mark)?;
         self.data_dir_replaced();
         self.discard_saved_node_files()
     }
@@ -146,12 +146,12 @@ impl Instance {
             (None, _) => return Ok(false),
         };
         let path = self.config().data_dir.join(INCLUDE_FILE);
-        let mut text = std::fs::read_to_string(&path).map_err(PgError::file("read", &path))?;
+        let mut text = os_account::read_to_string(&path).map_err(PgError::file("read", &path))?;
         text.push_str(&format!(
             "# for a rewind\nrestore_command = {}\n",
             quote_setting(command)
         ));
-        durable_file::replace(&path, &text, self.account(), 0o600)?;
+        durable_file::replace(&path, &text, 0o600)?;
         Ok(true)
     }
 
@@ -203,12 +203,12 @@ impl Instance {
         segment_size: u64,
     ) -> Result<PathBuf, PgError> {
         let root = self.config().beside(".diverged");
-        self.account().create_dir(&root, 0o700)?;
+        durable_file::ensure_dir(&root, 0o700)?;
         if let Some(why) = blocked_way(&root, self.account()) {
             return Err(PgError::Unusable { path: root, why });
         }
         let place = free_name(&root.join(utc_stamp(crate::wall_time::now())));
-        self.account().create_dir(&place, 0o700)?;
+        durable_file::ensure_dir(&place, 0o700)?;
         let folder = wal_files::folder(&self.config().data_dir);
         let first = fork.lsn.0 - fork.lsn.0 % segment_size;
         let belongs = |timeline: TimelineId| timeline >= fork.timeline && own.end_of(timeline).is_some();
@@ -227,7 +227,6 @@ impl Instance {
                 && let Some(file) = Handle::open(&folder, Path::new(&name))?
             {
                 copy_durably(&file.path(), &place.join(&name))?;
-                self.account().own(&place.join(&name))?;
             }
         }
         durable_file::sync_parent(&place.join("."))?;
@@ -237,8 +236,8 @@ impl Instance {
 }
 
 fn copy_durably(from: &Path, to: &Path) -> Result<(), PgError> {
-    std::fs::copy(from, to).map_err(PgError::file("copy to", to))?;
-    let sync = || std::fs::File::open(to)?.sync_all();
+    os_account::copy(from, to).map_err(PgError::file("copy to", to))?;
+    let sync = || os_account::open(to)?.sync_all();
     sync().map_err(PgError::file("flush", to))
 }
 
@@ -254,5 +253,5 @@ pub(super) fn unfinished(state_dir: &Path) -> Option<String> {
 
 /// To be called when the data directory that the mark is about is out of the way.
 pub(super) fn forget_unfinished(state_dir: &Path) -> Result<(), PgError> {
-    durable_file::remove(&state_dir.join(MARK))
+    durable_file::remove_private(&state_dir.join(MARK))
 }

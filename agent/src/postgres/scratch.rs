@@ -7,7 +7,6 @@ use super::schema_server::not_opened;
 use super::session::Session;
 use crate::ports::{ScratchServer, SqlError, SqlRole, SqlSession};
 use futures::future::BoxFuture;
-use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -46,7 +45,7 @@ struct Folder(PathBuf);
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+        if let Err(error) = os_account::managed::remove_dir_all(&self.0) {
             tracing::warn!(folder = %self.0.display(), %error, "could not remove the scratch server's directory");
         }
     }
@@ -148,23 +147,16 @@ fn folder(instance: &Instance) -> Result<Folder, String> {
     let name = format!("pgctl-scratch-{}", instance.config().port);
     let path = std::env::temp_dir().join(name);
     if path.symlink_metadata().is_ok() {
-        std::fs::remove_dir_all(&path).map_err(|error| {
+        os_account::managed::remove_dir_all(&path).map_err(|error| {
             format!(
                 "could not remove existing directory \"{}\": {error}",
                 path.display()
             )
         })?;
     }
-    std::fs::DirBuilder::new()
-        .mode(0o700)
-        .create(&path)
+    os_account::managed::create_dir(&path, 0o700)
         .map_err(|error| format!("could not create directory \"{}\": {error}", path.display()))?;
-    let made = Folder(path);
-    instance
-        .account()
-        .own(&made.0)
-        .map_err(|error| error.to_string())?;
-    Ok(made)
+    Ok(Folder(path))
 }
 
 /// Lets the agent in, and nobody else who is not the server's own user.
@@ -178,7 +170,7 @@ fn write_access(instance: &Instance, data: &Path) -> Result<(), String> {
         ),
     ] {
         let path = data.join(file);
-        std::fs::write(&path, text)
+        os_account::write(&path, text)
             .map_err(|error| format!("could not write {}: {error}", path.display()))?;
     }
     Ok(())

@@ -12,7 +12,7 @@ impl Instance {
     /// Sees to it that the server can make its sockets.
     pub(super) fn prepare_socket_dir(&self) -> Result<(), PgError> {
         let dir = &self.config().socket_dir;
-        self.account().create_dir(dir, 0o755)?;
+        super::durable_file::ensure_dir(dir, 0o755)?;
         let metadata = std::fs::metadata(dir).map_err(PgError::file("read", dir))?;
         if self.account().may_enter(&metadata, true) {
             return Ok(());

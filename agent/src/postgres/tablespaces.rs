@@ -82,7 +82,7 @@ pub(super) fn aside_folder(location: &Path, major: u32, ending: &str) -> Result<
 }
 
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), PgError> {
-    fs::rename(from, to).map_err(PgError::file("rename", from))?;
+    os_account::managed::rename(from, to).map_err(PgError::file("rename", from))?;
     durable_file::sync_parent(to)
 }
 
@@ -170,11 +170,11 @@ fn settle(place: &Path, incoming: &str, major: u32) -> Result<Vec<PathBuf>, PgEr
             if to.exists() {
                 return Err(occupied(&to));
             }
-            durable_file::write_private(&space.location.join(TAKES_ITS_PLACE), "")?;
+            durable_file::replace(&space.location.join(TAKES_ITS_PLACE), "", 0o600)?;
             rename(&folder, &to)?;
         }
         let next = with_ending(&space.link, ".pgctl-new");
-        std::os::unix::fs::symlink(home, &next).map_err(PgError::file("create", &next))?;
+        os_account::symlink(home, &next).map_err(PgError::file("create", &next))?;
         rename(&next, &space.link)?;
         left.push(space.location);
     }
@@ -218,10 +218,16 @@ impl Instance {
                     .to_owned(),
             });
         }
-        if let Some(parent) = home.parent() {
-            fs::create_dir_all(parent).map_err(PgError::file("create", parent))?;
-        }
-        self.account().create_dir(home, 0o700)?;
+        let provide = || match home.exists() {
+            true => Ok(()),
+            false => os_account::managed::provide_dir(home),
+        };
+        let provided = if self.config().tablespace_map.contains_key(&location) {
+            provide()
+        } else {
+            os_account::managed::at_untrusted_location(home, provide)
+        };
+        provided.map_err(PgError::file("create", home))?;
         if let Some(why) = super::data_dir::blocked_way(&home.join(LINKS), self.account()) {
             return Err(PgError::Unusable {
                 path: home.clone(),
@@ -230,18 +236,9 @@ impl Instance {
         }
         let copy = home.join(self.incoming());
         remove_tree(&copy)?;
-        self.account().create_dir(&copy, 0o700)?;
+        os_account::managed::at_untrusted_location(&copy, || os_account::managed::create_dir(&copy, 0o700))
+            .map_err(PgError::file("create", &copy))?;
         Ok(copy)
-    }
-
-    /// Gives the tablespaces of the copy at `place` to the server's user.
-    pub(super) fn own_tablespaces(&self, place: &Path) -> Result<(), PgError> {
-        for space in spaces(place)? {
-            if space.location.ends_with(self.incoming()) {
-                self.own_all(&space.location)?;
-            }
-        }
-        Ok(())
     }
 
     pub(super) fn remove_unfinished_tablespaces(&self, place: &Path) -> Result<(), PgError> {
@@ -274,7 +271,7 @@ impl Instance {
         if let Some(ending) = self.ending_of(&aside) {
             set_aside(&aside, &ending, self.major())?;
         }
-        durable_file::remove(&mark)
+        durable_file::remove_private(&mark)
     }
 
     /// What was added to the data directory's name.

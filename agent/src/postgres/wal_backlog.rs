@@ -188,7 +188,7 @@ impl Instance {
             return Ok(());
         }
         self.run_archive_command(command, &segment.name).await?;
-        self.off_thread(move |_| match std::fs::rename(&ready, &done) {
+        self.off_thread(move |_| match os_account::rename(&ready, &done) {
             Err(error) if !done.exists() => Err(PgError::file("rename", &ready)(error)),
             _ => super::durable_file::sync_parent(&done),
         })

@@ -74,7 +74,7 @@ impl Instance {
         let control = self.existing_control()?;
         // A power failure must not bring back an earlier redo position.
         let path = control_file::path_in(data_dir);
-        std::fs::File::open(&path)
+        os_account::open(&path)
             .and_then(|file| file.sync_all())
             .map_err(PgError::file("flush", &path))?;
 
@@ -109,7 +109,7 @@ impl Instance {
                 continue;
             }
             let path = slots.join(&name).join("state");
-            let restart = restart_lsn(&std::fs::read(&path).map_err(PgError::file("read", &path))?);
+            let restart = restart_lsn(&os_account::read(&path).map_err(PgError::file("read", &path))?);
             let member = members.get(&name).filter(|member| {
                 let fork = history
                     .as_ref()

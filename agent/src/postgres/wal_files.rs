@@ -3,7 +3,6 @@
 use super::PgError;
 use super::control_file::ControlData;
 use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
-use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -58,7 +57,7 @@ pub fn history(data_dir: &Path, timeline: TimelineId) -> Result<TimelineHistory,
         });
     }
     let path = history_path(data_dir, timeline);
-    let content = std::fs::read_to_string(&path).map_err(PgError::file("read", &path))?;
+    let content = os_account::read_to_string(&path).map_err(PgError::file("read", &path))?;
     TimelineHistory::parse(timeline, &content).ok_or_else(|| PgError::Unusable {
         path,
         why: "invalid timeline history file; restore it from the archive or from another node".to_owned(),
@@ -92,7 +91,7 @@ pub fn end_of_checkpoint(data_dir: &Path, control: &ControlData) -> Result<Posit
     let start = control.file.checkpoint;
     let path = folder(data_dir).join(segment_name(timeline, start, control.segment_size));
     let mut length = [0u8; 4];
-    let file = File::open(&path).map_err(PgError::file("open", &path))?;
+    let file = os_account::open(&path).map_err(PgError::file("open", &path))?;
     file.read_exact_at(&mut length, start.0 % control.segment_size)
         .map_err(PgError::file("read", &path))?;
     let lsn = record_end(
@@ -125,7 +124,7 @@ pub fn is_partial_record(
     let end_by_length = |from: Lsn, length_at: u64| {
         let name = segment_name(end.timeline, Lsn(length_at), segment_size);
         let mut length = [0; 4];
-        let file = File::open(folder(data_dir).join(name)).ok()?;
+        let file = os_account::open(folder(data_dir).join(name)).ok()?;
         file.read_exact_at(&mut length, length_at % segment_size).ok()?;
         Some(record_end(
             from,

@@ -36,7 +36,7 @@ impl Instance {
         match folder {
             Some(folder) if std::fs::read_to_string(&note).is_ok_and(|known| known == folder) => Ok(()),
             Some(folder) => durable_file::write_private(&note, folder),
-            None if wal.is_dir() => durable_file::remove(&note),
+            None if wal.is_dir() => durable_file::remove_private(&note),
             None => Ok(()),
         }
     }
@@ -62,28 +62,33 @@ impl Instance {
         }
         let stamp = utc_stamp(crate::wall_time::now());
         let place = free_name(&folder.join(format!("{NAMED}{stamp}")));
-        self.move_folder(&wal, &place)?;
-        std::fs::remove_dir_all(&wal).map_err(PgError::file("remove", &wal))?;
-        std::os::unix::fs::symlink(&place, &wal).map_err(PgError::file("link", &wal))?;
+        let create = || os_account::managed::create_dir(&place, 0o700);
+        let created = match self.config().wal_dir {
+            Some(_) => create(),
+            None => os_account::managed::at_untrusted_location(&place, create),
+        };
+        created.map_err(PgError::file("create", &place))?;
+        Self::move_folder(&wal, &place)?;
+        os_account::remove_dir_all(&wal).map_err(PgError::file("remove", &wal))?;
+        os_account::symlink(&place, &wal).map_err(PgError::file("link", &wal))?;
         durable_file::sync_parent(&wal)?;
         tracing::info!(place = %place.display(), "linked pg_wal to the WAL directory");
         Ok(())
     }
 
     /// Copies a folder of the server's, to another disk as a rule, and waits until it is safe there.
-    fn move_folder(&self, from: &Path, to: &Path) -> Result<(), PgError> {
-        self.account().create_dir(to, 0o700)?;
+    fn move_folder(from: &Path, to: &Path) -> Result<(), PgError> {
+        durable_file::ensure_dir(to, 0o700)?;
         let entries = std::fs::read_dir(from).map_err(PgError::file("read", from))?;
         for entry in entries {
             let path = entry.map_err(PgError::file("read", from))?.path();
             let target = to.join(path.file_name().unwrap_or_default());
             if path.is_dir() {
-                self.move_folder(&path, &target)?;
+                Self::move_folder(&path, &target)?;
                 continue;
             }
-            std::fs::copy(&path, &target).map_err(PgError::file("copy", &path))?;
-            self.account().own(&target)?;
-            let copied = std::fs::File::open(&target).and_then(|file| file.sync_all());
+            os_account::copy(&path, &target).map_err(PgError::file("copy", &path))?;
+            let copied = os_account::open(&target).and_then(|file| file.sync_all());
             copied.map_err(PgError::file("flush", &target))?;
         }
         durable_file::sync_parent(&to.join("any"))

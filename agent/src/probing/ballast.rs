@@ -47,12 +47,12 @@ pub(super) fn plan(room: Room, held: u64, want: u64) -> Plan {
 
 /// Allocates `bytes` at `path`.
 pub(super) fn make(path: &Path, bytes: u64) -> Result<(), Error> {
-    let file = File::create(path)?;
+    let file = os_account::managed::open(path, File::options().write(true).create(true).truncate(false), 0)?;
     let length = i64::try_from(bytes).map_err(Error::other)?;
     if let Err(error) = posix_fallocate(&file, 0, length) {
         // A part of it would be taken for what another setting had asked for.
         drop(file);
-        std::fs::remove_file(path)?;
+        os_account::managed::remove_file(path)?;
         return Err(error.into());
     }
     Ok(())

@@ -7,7 +7,7 @@ use agent_core::vitals::Disk;
 use std::fs::{File, OpenOptions};
 use std::io::Error;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -142,13 +142,11 @@ fn note(desk: &DiskDesk, place: &Place, written: Result<(), Error>, told: &mut S
 }
 
 /// Writes one page past the cache, where the file system lets us; on the disk when this returns in any case.
-fn write_through(path: &PathBuf) -> Result<(), Error> {
+fn write_through(path: &Path) -> Result<(), Error> {
     let open = |flags: i32| -> Result<File, Error> {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
-        options
-            .custom_flags(libc::O_DSYNC | libc::O_CLOEXEC | flags)
-            .open(path)
+        os_account::managed::open(path, &options, libc::O_DSYNC | flags)
     };
     let buffer = vec![0_u8; 2 * PAGE];
     let aligned = buffer.as_ptr().align_offset(PAGE);
@@ -164,6 +162,7 @@ fn write_through(path: &PathBuf) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::path::PathBuf;
 
     #[test]
     fn a_page_reaches_the_disk_whatever_the_file_system() {

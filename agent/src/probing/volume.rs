@@ -77,7 +77,7 @@ impl Volume {
         match ballast::plan(room, held, want) {
             ballast::Plan::Keep => Ok(held),
             ballast::Plan::Release => {
-                std::fs::remove_file(&path)?;
+                os_account::managed::remove_file(&path)?;
                 let (path, bytes, free) = (path.display(), Size(held), Size(room.free));
                 if ballast::is_full(room, want) {
                     tracing::warn!(%path, %bytes, %free, "the volume is full; deleted the ballast file");

@@ -143,17 +143,6 @@ const CHECKS: &[Check] = &[
         next: "Consumers continue with a slot of the same name, at the position that `pgctl upgrade status` shows. A cutover cannot start until every consumer has caught up, so drop unused slots. With --pg-upgrade, recreate the slots.",
     },
     Check {
-        id: "all-tables-publications",
-        title: "no consumer can receive the upgrade's internal tables",
-        place: Where::Database,
-        verdict: Verdict::Block,
-        sql: "SELECT 'publication ' || quote_ident(pubname) || ' is FOR ALL TABLES' FROM pg_publication \
-              WHERE puballtables AND EXISTS (SELECT FROM pg_replication_slots WHERE plugin = 'pgoutput' \
-              AND database = current_database() AND slot_name NOT LIKE 'upgrade_%')",
-        next: "Subscribers would stop at the tables in schema \"pgctl_upgrade\". Replace the publication with one that \
-            lists tables or schemas, or use --pg-upgrade.",
-    },
-    Check {
         id: "subscriptions",
         title: "there are no subscriptions",
         place: Where::Database,
@@ -315,6 +304,8 @@ async fn versions(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
         found.push(format!(
             "the cluster runs version {own}, and version {to} is not newer"
         ));
+    } else if !crate::postgres::SUPPORTED.contains(&to) {
+        found.push(format!("this agent does not support PostgreSQL {to}"));
     } else if let Err(why) = programs_of(bin_dir, to).await {
         found.push(why);
     }

@@ -14,6 +14,7 @@
 //! | `link` | logical replication from one side to the other, in either direction |
 //! | `sides` | clients change sides, or stay: everything around the one entry that says who serves |
 //! | `turnover` | what happens in between: the rest, sequences, and the other way round |
+//! | `wal_marker` | proves that a subscriber has caught up, without a marker table |
 //! | `extension_rows` | what people have written into extensions' own tables |
 //! | `readers` | those who read changes of rows go on at the other side |
 //! | `takedown` | leaves nothing of it behind |
@@ -26,6 +27,7 @@
 //! which sides are changed is one entry of one log.
 //! *Invariant:* nothing here is waited for by the node's loop, the lease or a promotion.
 
+mod bin_dir;
 mod by_files;
 mod checks;
 mod compare;
@@ -46,6 +48,7 @@ mod sides;
 mod slot_copies;
 mod takedown;
 mod turnover;
+mod wal_marker;
 
 pub use node_file::NodeFile;
 pub use service::UpgradeService;

@@ -265,7 +265,10 @@ impl Upgrades {
                 }
             }
             // Last: it says that the rest was to be removed.
-            remove(&places.state_dir).await?;
+            was_removed(
+                &places.state_dir,
+                tokio::fs::remove_dir_all(&places.state_dir).await,
+            )?;
             tracing::info!(
                 version = to,
                 "removed the files of the aborted upgrade from this node"
@@ -368,11 +371,16 @@ async fn remove(path: &Path) -> Result<bool, String> {
     if let Some(wal) = wal_elsewhere(path) {
         Box::pin(remove(&wal)).await?;
     }
-    let removed = match tokio::fs::symlink_metadata(path).await {
-        Ok(found) if found.is_dir() => tokio::fs::remove_dir_all(path).await,
-        Ok(_) => tokio::fs::remove_file(path).await,
+    let target = path.to_owned();
+    let removing = tokio::task::spawn_blocking(move || match target.symlink_metadata() {
+        Ok(found) if found.is_dir() => os_account::managed::remove_dir_all(&target),
+        Ok(_) => os_account::managed::remove_file(&target),
         Err(error) => Err(error),
-    };
+    });
+    was_removed(path, removing.await.map_err(|error| error.to_string())?)
+}
+
+fn was_removed(path: &Path, removed: io::Result<()>) -> Result<bool, String> {
     match removed {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

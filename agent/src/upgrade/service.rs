@@ -114,6 +114,7 @@ impl UpgradeService {
 #[tonic::async_trait]
 impl Wire for UpgradeService {
     async fn plan(&self, request: Request<wire::PlanRequest>) -> Result<Response<wire::PlanReply>, Status> {
+        let is_admin = crate::links::Visitor::is_admin(&request);
         let wire::PlanRequest {
             to,
             bin_dir,
@@ -132,6 +133,11 @@ impl Wire for UpgradeService {
         })?;
         let state = self.room.consensus.state();
         let node = state.name_of(self.room.consensus.node_id());
+        let bin_dir = if is_admin || bin_dir.is_empty() {
+            bin_dir
+        } else {
+            super::bin_dir::require_trusted(bin_dir, server.server_account()).await?
+        };
         let reply = checks::plan(
             server,
             &state,

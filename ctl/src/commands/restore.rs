@@ -344,8 +344,22 @@ async fn restore(
         plan, entry, there, ..
     } = planned;
     if let Some(account) = account {
-        for path in places.iter().map(|place| place.to.as_path()).chain([into]) {
-            account.prepare_parents(path)?;
+        for place in places {
+            account.provide_dir(&place.to, place.to == place.from)?;
+        }
+        account.provide_dir(into, false)?;
+        // Earlier releases left restored files owned by root.
+        if args.delta
+            && ["global/pg_control", "pgctl.restoring"]
+                .iter()
+                .any(|name| into.join(name).exists())
+        {
+            os_account::managed::transfer_tree(into).map_err(|error| {
+                Failure::local(format!(
+                    "could not change the owner of directory \"{}\": {error}",
+                    into.display()
+                ))
+            })?;
         }
     }
     let into = prepare(into)?;
@@ -368,7 +382,7 @@ async fn restore(
     };
     let unpacked = unpacked.map_err(refused)?;
     if let Some(account) = account {
-        handover::run(account, &into, opened, planned, places).await?;
+        handover::run(account, &into, opened, planned).await?;
     }
     Ok(Restored { into, unpacked })
 }
@@ -454,7 +468,9 @@ fn prepare(into: &Path) -> Result<PathBuf, Failure> {
             into.display()
         ))
     };
-    fs::create_dir_all(into).map_err(failed)?;
+    std::path::absolute(into)
+        .and_then(os_account::create_dir_all)
+        .map_err(failed)?;
     into.canonicalize().map_err(failed)
 }
 

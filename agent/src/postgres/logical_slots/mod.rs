@@ -10,7 +10,6 @@
 mod plan;
 mod state_file;
 
-use super::account::Account;
 use super::conf_text::sql_literal;
 use super::owned_settings::KEEPS_LOGICAL_SLOTS;
 use super::session::Session;
@@ -39,9 +38,9 @@ const DECODES_ON_STANDBYS: u32 = 16;
 const ADVANCES_WITHIN: Duration = Duration::from_secs(300);
 
 /// Notes that a slot is a copy of the primary's, and goes with that one.
-pub(super) fn mark_as_copy(data_dir: &Path, name: &str, account: &Account) -> Result<(), PgError> {
+pub(super) fn mark_as_copy(data_dir: &Path, name: &str) -> Result<(), PgError> {
     let mark = state_file::folder(data_dir).join(name).join(state_file::MARK);
-    durable_file::replace(&mark, "", account, 0o600).map(drop)
+    durable_file::replace(&mark, "", 0o600).map(drop)
 }
 
 #[derive(Default)]
@@ -290,11 +289,13 @@ impl Instance {
         for (name, file) in staged {
             let slot = folder.join(&name);
             if !slot.exists() {
-                self.account().create_dir(&slot, 0o700)?;
+                // Another server supplied the name, so root must not create the directory.
+                os_account::scope(|| os_account::managed::create_dir(&slot, 0o700))
+                    .map_err(PgError::file("create", &slot))?;
                 durable_file::sync_parent(&slot)?;
             }
-            mark_as_copy(&self.config().data_dir, &name, self.account())?;
-            durable_file::replace(&slot.join("state"), file, self.account(), 0o600)?;
+            mark_as_copy(&self.config().data_dir, &name)?;
+            durable_file::replace(&slot.join("state"), file, 0o600)?;
             tracing::info!(
                 slot = name,
                 "starting the server with a copy of the primary's logical replication slot"

@@ -41,7 +41,7 @@ pub fn any_logical(data_dir: &Path) -> bool {
         .flatten()
         .flatten();
     slots
-        .filter_map(|slot| std::fs::read(slot.path().join("state")).ok())
+        .filter_map(|slot| os_account::read(slot.path().join("state")).ok())
         .any(|state| state.get(DATABASE).is_some_and(|database| database != [0; 4]))
 }
 

@@ -1,4 +1,4 @@
-//! Hands a data directory that root restored over to the server's account.
+//! Gives the server's account access to the WAL for a restore that root runs.
 //!
 //! That account cannot read `node.toml`, and it never receives a repository's key or credentials. It reads an unencrypted
 //! directory repository directly if the file modes allow that. Otherwise the WAL is copied into the data directory.
@@ -8,9 +8,9 @@ use super::account::Account;
 use super::recovery_config::AGENT_SETTINGS;
 use crate::failure::Failure;
 use crate::repositories::{Opened, refused};
-use repository::{Placed, RecoveryOrder, RepositoryConfig, Target};
+use repository::{RecoveryOrder, RepositoryConfig, Target};
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,6 @@ pub(super) async fn run(
     data: &Path,
     opened: &Opened,
     planned: &Planned,
-    places: &[Placed],
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| {
         Failure::local(format!(
@@ -41,10 +40,10 @@ pub(super) async fn run(
     let directory = data.join(DIRECTORY);
     // The backup contains one if its cluster was bootstrapped from an unfinished recovery.
     if directory.exists() {
-        fs::remove_dir_all(&directory).map_err(failed)?;
+        os_account::remove_dir_all(&directory).map_err(failed)?;
     }
-    fs::create_dir(&directory).map_err(failed)?;
-    let readable = readable_path(account, opened);
+    os_account::create_dir_all(&directory).map_err(failed)?;
+    let readable = readable_path(opened);
     let config = RepositoryConfig::directory(&opened.config.name, readable.unwrap_or(&directory));
     if readable.is_none() {
         eprintln!(
@@ -66,30 +65,25 @@ pub(super) async fn run(
     // Written last: without this file, an interrupted copy cannot be used for a recovery.
     let file = BTreeMap::from([("archive", BTreeMap::from([("repositories", [config])]))]);
     let text = toml::to_string(&file).map_err(|error| failed(io::Error::other(error)))?;
-    fs::write(config_file(data), text).map_err(failed)?;
+    os_account::write(config_file(data), text).map_err(failed)?;
 
-    for path in places.iter().map(|place| place.to.as_path()).chain([data]) {
-        transfer(account, path).map_err(failed)?;
-    }
-    Ok(())
+    let restored = os_account::open(data).map_err(failed)?;
+    nix::unistd::syncfs(restored).map_err(|error| failed(error.into()))
 }
 
 /// The prefetcher reads any number of nearly empty segments beyond the target, and would stop at the end of the copy.
 fn disable_prefetch(data: &Path) -> io::Result<()> {
-    let mut file = File::options()
-        .append(true)
-        .create(true)
-        .open(data.join(AGENT_SETTINGS))?;
+    let mut file = os_account::scope(|| {
+        File::options()
+            .append(true)
+            .create(true)
+            .open(data.join(AGENT_SETTINGS))
+    })?;
     writeln!(file, "recovery_prefetch = 'off'")
 }
 
-fn transfer(account: &Account, path: &Path) -> io::Result<()> {
-    account.own_tree(&path.canonicalize()?)?;
-    Ok(nix::unistd::syncfs(File::open(path)?)?)
-}
-
 /// The repository's directory, if the account can fetch WAL from it without any secret.
-fn readable_path<'a>(account: &Account, opened: &'a Opened) -> Option<&'a Path> {
+fn readable_path(opened: &Opened) -> Option<&Path> {
     let path = opened
         .config
         .path
@@ -99,5 +93,5 @@ fn readable_path<'a>(account: &Account, opened: &'a Opened) -> Option<&'a Path> 
         .join(opened.line.cluster())
         .join(opened.line.incarnation())
         .join("wal");
-    (account.can_read(&path.join("repository.json")) && account.can_read(&wal)).then_some(path)
+    (os_account::open(path.join("repository.json")).is_ok() && os_account::open(wal).is_ok()).then_some(path)
 }

@@ -5,7 +5,6 @@ use super::{Action, Args, handover, scratch};
 use crate::repositories::Opened;
 use repository::{Inventory, Plan, RecoveryOrder, Target, parse_time_exactly};
 use std::fmt::Write;
-use std::fs;
 use std::path::Path;
 
 /// What a restored server must not have of the one that was copied.
@@ -29,7 +28,7 @@ pub(super) fn configure(
     account: Option<&Account>,
 ) -> Result<(), String> {
     for name in LEFT_OUT {
-        match fs::remove_file(into.join(name)) {
+        match os_account::remove_file(into.join(name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(format!("could not remove file \"{name}\": {error}"));
             }
@@ -42,13 +41,13 @@ pub(super) fn configure(
     };
     let json = serde_json::to_vec_pretty(&order).map_err(|error| error.to_string())?;
     let write = |name: &str, content: &[u8]| {
-        fs::write(into.join(name), content)
+        os_account::write(into.join(name), content)
             .map_err(|error| format!("could not write file \"{name}\": {error}"))
     };
     write(ORDER, &json)?;
     let auto = into.join("postgresql.auto.conf");
     // The target of an earlier recovery would be a second one, which the server refuses.
-    let kept = fs::read_to_string(&auto).unwrap_or_default();
+    let kept = os_account::read_to_string(&auto).unwrap_or_default();
     let kept = kept
         .lines()
         .filter(|line| !line.trim_start().starts_with("recovery_target"));
@@ -60,7 +59,7 @@ pub(super) fn configure(
         &restore_command(into, args, account)?,
     ));
     write("postgresql.auto.conf", text.as_bytes())?;
-    if let Ok(mut settings) = fs::read(into.join(AGENT_SETTINGS)) {
+    if let Ok(mut settings) = os_account::read(into.join(AGENT_SETTINGS)) {
         let overrides = node_overrides(into, &String::from_utf8_lossy(&settings), account);
         settings.extend(overrides.bytes());
         write(AGENT_SETTINGS, &settings)?;
@@ -164,23 +163,10 @@ fn node_overrides(into: &Path, agent_settings: &str, account: Option<&Account>) 
             .nth(1)
     };
     // Certificates are stored outside the data directory, and the server does not start without them.
-    let is_readable = |path: &Path| {
-        account.map_or_else(
-            || fs::File::open(path).is_ok(),
-            |account| {
-                // The data directory does not belong to the account yet.
-                if path.starts_with(into) {
-                    path.exists()
-                } else {
-                    account.can_read(path)
-                }
-            },
-        )
-    };
     let mut files = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"]
         .into_iter()
         .filter_map(value);
-    if let Some(file) = files.find(|file| !is_readable(&into.join(file))) {
+    if let Some(file) = files.find(|file| os_account::open(into.join(file)).is_err()) {
         eprintln!("disabling SSL in the restored server: could not read file \"{file}\"");
         text.push_str("ssl = 'off'\n");
     }

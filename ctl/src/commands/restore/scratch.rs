@@ -5,8 +5,7 @@ use super::{Args, planned, restore, tablespaces};
 use crate::failure::Failure;
 use crate::pg_tools::PostgresSection;
 use agent_core::pg::telling_lines;
-use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -65,7 +64,7 @@ impl Scratch {
                 folder.display()
             ))
         };
-        DirBuilder::new().mode(0o700).create(&folder).map_err(failed)?;
+        os_account::managed::create_dir(&folder, 0o700).map_err(failed)?;
         let mut scratch = Scratch {
             folder: folder.clone(),
             server: None,
@@ -76,6 +75,10 @@ impl Scratch {
                 .or_else(|| postgres.bin_dir(found.entry.server_version / 10_000)),
             postgres,
         };
+        if let Some(account) = &account {
+            // Reports a parent directory that the account cannot enter.
+            account.provide_dir(&folder, false)?;
+        }
         let own = Args {
             port: PORT,
             socket_dir: folder.clone(),
@@ -87,11 +90,8 @@ impl Scratch {
         let places = tablespaces::below(&folder.join("tablespaces"), &found)?;
         tablespaces::check(&own, &data, &found, &places)?;
         // Only the server's account can reach the socket directory.
-        fs::write(folder.join(ACCESS), "local all all trust\n").map_err(failed)?;
-        let log = File::create(folder.join("log")).map_err(failed)?;
-        if let Some(account) = &account {
-            account.own_tree(&folder).map_err(failed)?;
-        }
+        os_account::write(folder.join(ACCESS), "local all all trust\n").map_err(failed)?;
+        let log = os_account::create(folder.join("log")).map_err(failed)?;
         restore(&own, &data, &opened, &found, &places, account.as_ref()).await?;
         scratch.start(&data, log, account.as_ref()).await?;
         Ok(scratch)
@@ -142,7 +142,7 @@ impl Scratch {
     fn is_recovered(&mut self) -> Result<bool, Failure> {
         let ended = self.server.as_mut().map(Child::try_wait);
         if let Some(Ok(Some(status))) = ended {
-            let log = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
+            let log = os_account::read_to_string(self.folder.join("log")).unwrap_or_default();
             let said = telling_lines(&log, 8).join("\n");
             return Err(Failure::local(format!(
                 "the restored server exited ({status}):\n{said}"
@@ -183,7 +183,7 @@ impl Drop for Scratch {
                 std::thread::sleep(POLL);
             }
         }
-        if let Err(error) = fs::remove_dir_all(&self.folder) {
+        if let Err(error) = os_account::managed::remove_dir_all(&self.folder) {
             eprintln!(
                 "could not remove directory \"{}\": {error}; remove it manually",
                 self.folder.display()

@@ -1,0 +1,221 @@
+//! Opens files and runs programs with the rights of PostgreSQL's operating system account.
+//!
+//! That account can replace anything in its directories with a symbolic link, and can name any path in its
+//! configuration. A root process therefore calls [`register`] once and accesses those paths in [`scope`], where the
+//! kernel checks the account's permissions and makes it the owner of new files. [`managed`] holds the only exceptions.
+//! A process that has not registered an account uses its own rights throughout.
+
+pub mod managed;
+
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
+use nix::unistd::{Gid, Uid, User, getgrouplist, getgroups, setfsgid, setfsuid, setgid, setgroups, setuid};
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::sync::OnceLock;
+
+/// Other variables may hold credentials, and the `PG*` variables would redirect the WAL receiver's connection.
+const KEPT_ENVIRONMENT: [&str; 4] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH"];
+
+static ACCOUNT: OnceLock<Account> = OnceLock::new();
+
+struct Account {
+    uid: Uid,
+    gid: Gid,
+    groups: Vec<Gid>,
+    process_is_dumpable: bool,
+}
+
+/// Sets the account for the rest of this process's life. Does nothing unless the process runs as root.
+///
+/// # Errors
+/// Another account is already registered.
+pub fn register(user: &User) -> io::Result<()> {
+    if !Uid::effective().is_root() {
+        return Ok(());
+    }
+    let name = CString::new(user.name.as_str())?;
+    let account = ACCOUNT.get_or_init(|| Account {
+        uid: user.uid,
+        gid: user.gid,
+        groups: getgrouplist(&name, user.gid).unwrap_or_else(|_| vec![user.gid]),
+        process_is_dumpable: prctl::get_dumpable() == Ok(true),
+    });
+    if account.uid != user.uid {
+        return Err(io::Error::other(format!(
+            "this process already acts for user ID {}",
+            account.uid
+        )));
+    }
+    Ok(())
+}
+
+/// The user ID that [`scope`] and [`command`] use.
+#[must_use]
+pub fn uid() -> u32 {
+    ACCOUNT
+        .get()
+        .map_or_else(Uid::effective, |account| account.uid)
+        .as_raw()
+}
+
+/// Runs `work` with the account's file permissions. Other threads are unaffected, and scopes can nest.
+///
+/// A thread that starts inside a scope keeps those permissions, so `work` must not use a shared thread pool.
+///
+/// # Errors
+/// The error of `work`, or the kernel refused the switch and `work` did not run.
+pub fn scope<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let Some(account) = account_to_switch_to() else {
+        return work();
+    };
+    let _restore = Restore {
+        groups: getgroups()?,
+        parent_death_signal: prctl::get_pdeathsig()?,
+        dumpable: account.process_is_dumpable,
+    };
+    switch_thread(account.uid, account.gid, &account.groups)
+        .map_err(|error| io::Error::other(format!("could not switch to user ID {}: {error}", account.uid)))?;
+    work()
+}
+
+/// `None` without a registered account, and inside a scope.
+fn account_to_switch_to() -> Option<&'static Account> {
+    // An invalid ID changes nothing and returns the current one.
+    ACCOUNT
+        .get()
+        .filter(|account| setfsuid(Uid::from_raw(u32::MAX)) != account.uid)
+}
+
+struct Restore {
+    groups: Vec<Gid>,
+    parent_death_signal: Option<Signal>,
+    dumpable: bool,
+}
+
+impl Drop for Restore {
+    fn drop(&mut self) {
+        // Returning to the effective IDs is always permitted.
+        let _ = switch_thread(Uid::effective(), Gid::effective(), &self.groups);
+        // The kernel clears both of these whenever an ID changes.
+        if let Some(signal) = self.parent_death_signal {
+            let _ = prctl::set_pdeathsig(signal);
+        }
+        if self.dumpable {
+            let _ = prctl::set_dumpable(true);
+        }
+    }
+}
+
+#[expect(unsafe_code, reason = "the C library's setgroups changes every thread")]
+fn switch_thread(uid: Uid, gid: Gid, groups: &[Gid]) -> io::Result<()> {
+    #[cfg(any(target_arch = "x86", target_arch = "arm"))]
+    const SETGROUPS: libc::c_long = libc::SYS_setgroups32;
+    #[cfg(not(any(target_arch = "x86", target_arch = "arm")))]
+    const SETGROUPS: libc::c_long = libc::SYS_setgroups;
+
+    setfsgid(gid);
+    setfsuid(uid);
+    // These calls report no errors, only the previous ID.
+    if setfsgid(gid) != gid || setfsuid(uid) != uid {
+        return Err(io::Error::from_raw_os_error(libc::EPERM));
+    }
+    let groups: Vec<libc::gid_t> = groups.iter().map(|group| group.as_raw()).collect();
+    // SAFETY: the kernel only reads `groups.len()` elements from the pointer.
+    match unsafe { libc::syscall(SETGROUPS, groups.len(), groups.as_ptr()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// A command that runs as the account, in `/`, with a clean environment. A `pre_exec` hook that `before` adds still
+/// runs with this process's rights.
+#[expect(unsafe_code, reason = "Command cannot set supplementary groups")]
+pub fn command(program: &Path, before: impl FnOnce(&mut Command)) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().current_dir("/");
+    for name in KEPT_ENVIRONMENT {
+        command.envs(std::env::var_os(name).map(|value| (name, value)));
+    }
+    before(&mut command);
+    if let Some(account) = ACCOUNT.get() {
+        // SAFETY: between fork and exec this makes three system calls and allocates nothing.
+        unsafe {
+            command.pre_exec(move || {
+                setgroups(&account.groups)?;
+                setgid(account.gid)?;
+                Ok(setuid(account.uid)?)
+            });
+        }
+    }
+    command
+}
+
+/// [`File::open`] in a [`scope`].
+pub fn open(path: impl AsRef<Path>) -> io::Result<File> {
+    scope(|| File::open(path))
+}
+
+/// [`File::create`] in a [`scope`].
+pub fn create(path: impl AsRef<Path>) -> io::Result<File> {
+    scope(|| File::create(path))
+}
+
+/// [`fs::read`] in a [`scope`].
+pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    scope(|| fs::read(path))
+}
+
+/// [`fs::read_to_string`] in a [`scope`].
+pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
+    scope(|| fs::read_to_string(path))
+}
+
+/// [`fs::write`] in a [`scope`].
+pub fn write(path: impl AsRef<Path>, content: impl AsRef<[u8]>) -> io::Result<()> {
+    scope(|| fs::write(path, content))
+}
+
+/// [`fs::copy`] in a [`scope`].
+pub fn copy(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<u64> {
+    scope(|| fs::copy(from, to))
+}
+
+/// [`fs::rename`] in a [`scope`].
+pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
+    scope(|| fs::rename(from, to))
+}
+
+/// [`std::os::unix::fs::symlink`] in a [`scope`].
+pub fn symlink(target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result<()> {
+    scope(|| std::os::unix::fs::symlink(target, link))
+}
+
+/// [`fs::remove_file`] in a [`scope`].
+pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
+    scope(|| fs::remove_file(path))
+}
+
+/// [`fs::remove_dir`] in a [`scope`].
+pub fn remove_dir(path: impl AsRef<Path>) -> io::Result<()> {
+    scope(|| fs::remove_dir(path))
+}
+
+/// [`fs::remove_dir_all`] in a [`scope`].
+pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
+    scope(|| fs::remove_dir_all(path))
+}
+
+/// [`fs::create_dir_all`] in a [`scope`].
+pub fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
+    scope(|| fs::create_dir_all(path))
+}
+
+/// [`fs::set_permissions`] in a [`scope`].
+pub fn set_permissions(path: impl AsRef<Path>, permissions: fs::Permissions) -> io::Result<()> {
+    scope(|| fs::set_permissions(path, permissions))
+}

@@ -1,0 +1,290 @@
+//! Access to the directories and files that pgctl itself manages, where the account's rights may not suffice.
+//!
+//! The parent of a data directory may belong to root, and earlier releases left files owned by root. Each function
+//! first acts as the account. If permission is denied, root repeats the operation relative to an open parent directory,
+//! which it reaches without following a symbolic link of any other user.
+//!
+//! The last component of each path must be chosen by pgctl or by an administrator, never by the account.
+
+use crate::{account_to_switch_to, scope};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::path::{Component, Path, PathBuf};
+
+const MAX_LINKS: u8 = 40;
+const LOST_AND_FOUND: &str = "lost+found";
+/// Root's programs read configuration or code from new directories here.
+const SYSTEM_DIRECTORIES: [&str; 12] = [
+    "/bin",
+    "/boot",
+    "/etc",
+    "/lib",
+    "/lib64",
+    "/proc",
+    "/root",
+    "/run",
+    "/sbin",
+    "/sys",
+    "/usr",
+    "/var/spool",
+];
+
+/// Refers to one inode, even if its name is replaced.
+struct Handle(File);
+
+impl Handle {
+    /// Does not follow a link in the last component.
+    fn open(path: &Path) -> io::Result<Handle> {
+        File::options()
+            .read(true)
+            .custom_flags(libc::O_PATH | libc::O_NOFOLLOW)
+            .open(path)
+            .map(Handle)
+    }
+
+    fn resolve(path: &Path) -> io::Result<Handle> {
+        let mut links_left = MAX_LINKS;
+        Handle::open(Path::new("/"))?.walk(&std::path::absolute(path)?, &mut links_left)
+    }
+
+    fn walk(mut self, path: &Path, links_left: &mut u8) -> io::Result<Handle> {
+        for component in path.components() {
+            let next = Handle::open(&self.path().join(component))?;
+            let metadata = next.0.metadata()?;
+            self = if !metadata.is_symlink() {
+                next
+            } else if metadata.uid() != 0 {
+                let name = component.as_os_str().display();
+                return Err(denied(&format!("symbolic link \"{name}\" is not owned by root")));
+            } else if *links_left == 0 {
+                return Err(io::Error::from_raw_os_error(libc::ELOOP));
+            } else {
+                *links_left -= 1;
+                self.walk(Path::new(&nix::fcntl::readlinkat(&next.0, "")?), links_left)?
+            };
+        }
+        Ok(self)
+    }
+
+    fn path(&self) -> PathBuf {
+        PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
+    }
+
+    fn transfer(&self) -> io::Result<()> {
+        account_to_switch_to().map_or(Ok(()), |account| {
+            chown(
+                self.path(),
+                Some(account.uid.as_raw()),
+                Some(account.gid.as_raw()),
+            )
+        })
+    }
+
+    fn transfer_if_empty(&self) -> io::Result<()> {
+        for entry in fs::read_dir(self.path())? {
+            if entry?.file_name() != LOST_AND_FOUND {
+                return Ok(());
+            }
+        }
+        self.transfer()
+    }
+
+    fn transfer_tree(&self) -> io::Result<()> {
+        let metadata = self.0.metadata()?;
+        if metadata.is_dir() {
+            for entry in fs::read_dir(self.path())? {
+                let entry = entry?;
+                if entry.file_name() != LOST_AND_FOUND {
+                    Handle::open(&entry.path())?.transfer_tree()?;
+                }
+            }
+        }
+        if metadata.uid() == 0 && (metadata.is_dir() || (metadata.is_file() && metadata.nlink() == 1)) {
+            self.transfer()?;
+        }
+        Ok(())
+    }
+}
+
+fn denied(reason: &str) -> io::Error {
+    io::Error::new(
+        ErrorKind::PermissionDenied,
+        format!("permission denied: {reason}"),
+    )
+}
+
+fn reject_other_owner(path: &Path) -> io::Result<()> {
+    if ![0, crate::uid()].contains(&path.symlink_metadata()?.uid()) {
+        return Err(denied("the owner is another user"));
+    }
+    Ok(())
+}
+
+/// Passes `work` a name for `path` whose parent cannot be replaced. `work` must not follow the last component.
+fn in_parent<T>(path: &Path, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    let path = std::path::absolute(path)?;
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+        return Err(ErrorKind::InvalidInput.into());
+    };
+    let parent = Handle::resolve(parent)?;
+    work(&parent.path().join(name))
+}
+
+fn attempt<T>(
+    path: &Path,
+    as_account: impl FnOnce(&Path) -> io::Result<T>,
+    as_root: impl FnOnce(&Path) -> io::Result<T>,
+) -> io::Result<T> {
+    match scope(|| as_account(path)) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied && account_to_switch_to().is_some() => {
+            in_parent(path, as_root)
+        }
+        result => result,
+    }
+}
+
+/// Creates a directory that the account owns. Fails if the name exists.
+pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
+    let create = |path: &Path| DirBuilder::new().mode(mode).create(path);
+    attempt(path, create, |path| {
+        create(path)?;
+        Handle::open(path)?.transfer_if_empty()
+    })
+}
+
+/// Creates the missing ancestors of `path` with mode 0755, regardless of the umask.
+pub fn create_parents(path: &Path) -> io::Result<()> {
+    let Some(parent) = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty() && !parent.exists())
+    else {
+        return Ok(());
+    };
+    create_parents(parent)?;
+    let create = |path: &Path| -> io::Result<()> {
+        fs::create_dir(path)?;
+        let flags = libc::O_DIRECTORY | libc::O_NOFOLLOW;
+        let directory = File::options().read(true).custom_flags(flags).open(path)?;
+        directory.set_permissions(Permissions::from_mode(0o755))
+    };
+    match attempt(parent, create, create) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        result => result,
+    }
+}
+
+/// Creates a private directory for the account, with its parents. Transfers an existing directory only if it is empty.
+pub fn provide_dir(path: &Path) -> io::Result<()> {
+    create_parents(path)?;
+    match create_dir(path, 0o700) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {}
+        result => return result,
+    }
+    if account_to_switch_to().is_none() || fs::metadata(path)?.uid() == crate::uid() {
+        return Ok(());
+    }
+    Handle::resolve(path)?.transfer_if_empty()
+}
+
+/// Runs `work`, which creates directories at a `location` that the server chose, such as a tablespace's. Root does not
+/// help in system directories or hidden directories.
+pub fn at_untrusted_location<T>(location: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let existing = location
+        .ancestors()
+        .find_map(|path| Some((path, path.canonicalize().ok()?)));
+    let is_ordinary = existing.is_some_and(|(path, resolved)| {
+        let missing = location.strip_prefix(path).unwrap_or(location);
+        let target = resolved.join(missing);
+        let is_hidden = |part: Component<'_>| part.as_os_str().as_encoded_bytes().starts_with(b".");
+        location.is_absolute()
+            && !location.components().any(is_hidden)
+            && !SYSTEM_DIRECTORIES.iter().any(|system| target.starts_with(system))
+    });
+    if is_ordinary { work() } else { scope(work) }
+}
+
+/// Transfers root's files in a data directory to the account. Skips symbolic links and files with several hard links.
+pub fn transfer_tree(path: &Path) -> io::Result<()> {
+    if account_to_switch_to().is_none() {
+        return Ok(());
+    }
+    match Handle::resolve(path) {
+        // Behind another user's link, the account's own rights must suffice.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        handle => handle?.transfer_tree(),
+    }
+}
+
+/// Makes a socket that this process has just bound private to `owner`, a user ID and a group ID.
+pub fn transfer_socket(path: &Path, owner: (u32, u32)) -> io::Result<()> {
+    let socket = Handle::open(path)?;
+    let metadata = socket.0.metadata()?;
+    if !metadata.file_type().is_socket() || metadata.nlink() != 1 {
+        return Err(denied("the socket was replaced"));
+    }
+    fs::set_permissions(socket.path(), Permissions::from_mode(0o600))?;
+    if nix::unistd::Uid::effective().is_root() {
+        chown(socket.path(), Some(owner.0), Some(owner.1))?;
+    }
+    Ok(())
+}
+
+/// Renames a file or directory.
+pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
+    let to = to.as_ref();
+    attempt(
+        from.as_ref(),
+        |from| fs::rename(from, to),
+        |from| {
+            reject_other_owner(from)?;
+            in_parent(to, |to| fs::rename(from, to))
+        },
+    )
+}
+
+/// Removes a file.
+pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
+    let remove = |path: &Path| fs::remove_file(path);
+    attempt(path.as_ref(), remove, remove)
+}
+
+/// Removes a directory tree that belongs to the account or to root.
+pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
+    // The standard library does not follow links here, even if they appear concurrently.
+    let remove = |path: &Path| fs::remove_dir_all(path);
+    attempt(path.as_ref(), remove, |path| {
+        reject_other_owner(path)?;
+        remove(path)
+    })
+}
+
+/// Opens a file with additional `open(2)` flags. `options` must not truncate, because the file is checked afterward.
+pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> {
+    let open = |path: &Path, flags: i32| options.clone().custom_flags(flags).open(path);
+    attempt(
+        path,
+        |path| open(path, flags),
+        |path| {
+            let file = open(path, flags | libc::O_NOFOLLOW | libc::O_NONBLOCK)?;
+            let metadata = file.metadata()?;
+            if !metadata.is_file() || metadata.nlink() != 1 {
+                return Err(denied("not a regular file with one link"));
+            }
+            Ok(file)
+        },
+    )
+}
+
+/// Reads a file of a fixed format. The caller must not copy or report the raw contents.
+pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    open(path.as_ref(), File::options().read(true), 0)?.read_to_end(&mut content)?;
+    Ok(content)
+}
+
+/// Like [`read`], for text.
+pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
+    String::from_utf8(read(path)?).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+}

@@ -1,0 +1,94 @@
+//! Root acts for the user "nobody" in a temporary directory.
+
+use nix::unistd::{Uid, User, getgroups};
+use os_account::managed;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+
+/// Passes a directory of root, which has a file "private", and a subdirectory that the account owns.
+fn with_directories(test: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+    if !test_support::require("root", Uid::effective().is_root(), "only root can switch users") {
+        return Ok(());
+    }
+    os_account::register(&User::from_name("nobody")?.expect("user nobody"))?;
+    let directory = tempfile::Builder::new().prefix("rights").tempdir()?;
+    let root = directory.path();
+    fs::set_permissions(root, Permissions::from_mode(0o755))?;
+    fs::write(root.join("private"), "marker")?;
+    fs::set_permissions(root.join("private"), Permissions::from_mode(0o660))?;
+    managed::create_dir(&root.join("data"), 0o700)?;
+    test(root, &root.join("data"))
+}
+
+#[test]
+fn links_do_not_lead_to_files_of_root() -> io::Result<()> {
+    with_directories(|root, data| {
+        let (private, link) = (root.join("private"), data.join("link"));
+        os_account::symlink(&private, &link)?;
+        os_account::symlink(root, data.join("up"))?;
+        fs::hard_link(&private, data.join("hard"))?;
+        assert!(managed::read(data.join("hard")).is_err());
+        managed::transfer_tree(data)?;
+        fs::remove_file(data.join("hard"))?;
+        for path in [&link, &data.join("up/private")] {
+            assert!(os_account::read(path).is_err());
+            assert!(os_account::write(path, "").is_err());
+            assert!(managed::read(path).is_err());
+        }
+        assert!(managed::remove_file(data.join("up/private")).is_err());
+        assert!(managed::rename(data.join("up/private"), data.join("moved")).is_err());
+        assert!(managed::provide_dir(&data.join("up/new")).is_err());
+        assert!(managed::transfer_socket(&link, (os_account::uid(), 0)).is_err());
+        managed::transfer_tree(&data.join("up"))?;
+        managed::provide_dir(root)?;
+        managed::remove_dir_all(data)?;
+        assert_eq!((root.metadata()?.uid(), private.metadata()?.uid()), (0, 0));
+        assert_eq!(fs::read_to_string(private)?, "marker");
+        Ok(())
+    })
+}
+
+#[test]
+fn parents_and_leftovers_owned_by_root_keep_working() -> io::Result<()> {
+    with_directories(|root, data| {
+        fs::create_dir(data.join("old"))?;
+        fs::write(data.join("old/probe"), "")?;
+        managed::open(&data.join("old/probe"), File::options().write(true), 0)?;
+        std::os::unix::fs::symlink(root, root.join("alias"))?;
+        managed::rename(data, root.join("alias/aside"))?;
+        managed::remove_dir_all(root.join("aside"))?;
+        for (name, allowed) in [("volume/space", true), (".hidden/space", false)] {
+            let path = root.join(name);
+            let created = managed::at_untrusted_location(&path, || managed::provide_dir(&path));
+            assert_eq!(created.is_ok(), allowed, "{name}");
+        }
+        assert_eq!(root.join("volume/space").metadata()?.uid(), os_account::uid());
+        Ok(())
+    })
+}
+
+#[test]
+fn scopes_nest_and_restore_the_thread() -> io::Result<()> {
+    with_directories(|root, data| {
+        let groups = getgroups()?;
+        os_account::scope(|| {
+            os_account::write(data.join("new"), "")?;
+            assert!(managed::read(root.join("private")).is_err());
+            Ok(())
+        })?;
+        assert_eq!(data.join("new").metadata()?.uid(), os_account::uid());
+        assert_eq!(getgroups()?, groups);
+        fs::read(root.join("private")).map(drop)
+    })
+}
+
+#[test]
+fn programs_run_as_the_account() -> io::Result<()> {
+    with_directories(|_, _| {
+        let output = os_account::command(Path::new("id"), |_| {}).arg("-un").output()?;
+        assert_eq!(output.stdout, b"nobody\n");
+        Ok(())
+    })
+}
