@@ -166,9 +166,9 @@ fn record_end(start: Lsn, length: u64, segment_size: u64, page_size: u64) -> Lsn
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs::File;
     use agent_core::pg::TimelineSwitch;
     use proptest::prelude::*;
+    use std::fs::File;
 
     const MIB_16: u64 = 16 << 20;
 
