@@ -16,6 +16,7 @@ const PKCS8_HEAD: [u8; 16] = [
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: Certificate,
+    params: CertificateParams,
 }
 
 /// A certificate and its key.
@@ -54,8 +55,17 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         Ok(Authority {
             certificate: params.self_signed(&key)?,
-            issuer: Issuer::new(params, key),
+            issuer: Issuer::new(params.clone(), key),
+            params,
         })
+    }
+
+    /// This CA's name and key, certified by `other`.
+    pub fn cross_signed_by(&self, other: &Authority) -> Result<Certificate, TrustError> {
+        let mut params = self.params.clone();
+        // The two CAs have the same name, so only the key identifier shows that this is not self-signed.
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(self.issuer.key(), &other.issuer)?)
     }
 
     pub fn issuer(&self) -> &Issuer<'static, KeyPair> {

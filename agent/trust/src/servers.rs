@@ -11,7 +11,7 @@ use rcgen::{
 /// What a server shows, and by what others know it; all in PEM.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ServerCertificate {
-    /// Its own and that of the step between it and the authority.
+    /// The server's certificate, followed by intermediates that lead to each CA in `authorities`.
     pub chain: String,
     pub key: String,
     /// Of every secret that is believed: the same on all nodes.
@@ -35,6 +35,14 @@ impl ServerCertificate {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params.use_authority_key_identifier_extension = true;
         let step = params.signed_by(&between, first.issuer())?;
+        // During a rotation, a client may know only one of the CAs. OpenSSL follows a single path, so each CA is
+        // cross-signed by the next. Go and rustls count those certificates against the CA's path length, but they try
+        // every path, so each CA also signs the intermediate directly.
+        let (mut cross_signed, mut alternatives) = (String::new(), String::new());
+        for (previous, next) in authorities.iter().zip(&authorities[1..]) {
+            cross_signed.push_str(&previous.cross_signed_by(next)?.pem());
+            alternatives.push_str(&params.signed_by(&between, next.issuer())?.pem());
+        }
         let issuer = Issuer::new(params, between);
 
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
@@ -54,12 +62,42 @@ impl ServerCertificate {
         params.use_authority_key_identifier_extension = true;
         let own = params.signed_by(&key, &issuer)?;
         Ok(ServerCertificate {
-            chain: own.pem() + &step.pem(),
+            chain: [own.pem(), step.pem(), cross_signed, alternatives].concat(),
             key: key.serialize_pem(),
             authorities: authorities
                 .iter()
                 .map(|authority| authority.certificate().pem())
                 .collect(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustls::client::WebPkiServerVerifier;
+    use rustls::client::danger::ServerCertVerifier;
+    use rustls::pki_types::pem::PemObject;
+    use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+
+    #[test]
+    fn the_ca_of_any_listed_secret_verifies_the_server() {
+        let secrets: Vec<Secret> = (0..4).map(|_| Secret::generate().unwrap()).collect();
+        let issued = ServerCertificate::issue(&secrets[..3], &["db1".to_owned()]).unwrap();
+        let chain: Vec<_> = CertificateDer::pem_slice_iter(issued.chain.as_bytes())
+            .map(Result::unwrap)
+            .collect();
+        for (index, secret) in secrets.iter().enumerate() {
+            let mut roots = rustls::RootCertStore::empty();
+            let ca = Authority::of_servers(secret).unwrap();
+            roots.add(ca.certificate().der().clone()).unwrap();
+            let provider = rustls::crypto::ring::default_provider();
+            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.into())
+                .build()
+                .unwrap();
+            let name = ServerName::try_from("db1").unwrap();
+            let result = verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now());
+            assert_eq!(result.is_ok(), index < 3, "secret {index}: {result:?}");
+        }
     }
 }

@@ -61,7 +61,7 @@ pub struct Wanted {
     /// Database user name
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Require TLS with server verification, and write the cluster's CA certificates to this file
+    /// Require TLS with server verification, and add the cluster's CA certificates to this file
     #[arg(long, value_name = "FILE")]
     tls: Option<PathBuf>,
 }
@@ -114,7 +114,12 @@ pub async fn run(
 async fn of_the_cluster(frame: &Frame, wanted: &Wanted, form: &Form) -> Result<(), Failure> {
     let hosts = servers(frame, wanted).await?;
     let dsn = match form.driver {
-        Some(driver) => drivers::string(driver, &hosts, wanted),
+        Some(driver) => {
+            for warning in drivers::warnings(driver, wanted.role) {
+                eprintln!("warning: {warning}");
+            }
+            drivers::string(driver, &hosts, wanted)
+        }
         None if form.uri => uri(&hosts, wanted),
         None => keywords(&hosts, wanted),
     };
@@ -209,23 +214,30 @@ fn keywords(hosts: &[(String, String)], args: &Wanted) -> String {
 }
 
 fn uri(hosts: &[(String, String)], args: &Wanted) -> String {
+    let mut options = format!(
+        "target_session_attrs={}&connect_timeout={CONNECT_TIMEOUT}",
+        attributes(args.role)
+    );
+    if args.role == Role::Balanced {
+        options.push_str("&load_balance_hosts=random");
+    }
+    uri_with(hosts, args, &options)
+}
+
+/// A URI whose query consists of `options` and the TLS options.
+fn uri_with(hosts: &[(String, String)], args: &Wanted, options: &str) -> String {
     let hosts: Vec<String> = hosts
         .iter()
         .map(|(host, port)| format!("{}:{}", escaped_host(host), escaped(port)))
         .collect();
     format!(
-        "postgresql://{}{}/{}?target_session_attrs={}&connect_timeout={CONNECT_TIMEOUT}{}{}",
+        "postgresql://{}{}/{}?{options}{}",
         args.user
             .as_deref()
             .map(|user| format!("{}@", escaped(user)))
             .unwrap_or_default(),
         hosts.join(","),
         args.dbname.as_deref().map(escaped).unwrap_or_default(),
-        attributes(args.role),
-        match args.role {
-            Role::Balanced => "&load_balance_hosts=random",
-            _ => "",
-        },
         in_uri(args.tls.as_deref()),
     )
 }
@@ -319,13 +331,17 @@ mod tests {
         let of = |driver, role| drivers::string(driver, &hosts, &args(role, Some("app"), Some("ann")));
         assert_eq!(
             of(Driver::Jdbc, Role::Balanced),
-            "jdbc:postgresql://n2:5432,n1:5432/app?user=ann&targetServerType=any&loadBalanceHosts=true&connectTimeout=2"
+            "jdbc:postgresql://n2:5432,n1:5432/app?user=ann&targetServerType=any&loadBalanceHosts=true&connectTimeout=2&sslResponseTimeout=1000"
         );
         assert_eq!(
             of(Driver::Dotnet, Role::Primary),
             "Host=n2:5432,n1:5432;Database=app;Username=ann;Target Session Attributes=read-write;Timeout=2"
         );
-        for driver in [Driver::Go, Driver::Node, Driver::Python] {
+        let single = drivers::string(Driver::Dotnet, &hosts[..1], &args(Role::Primary, None, None));
+        assert_eq!(single, "Host=n2:5432;Timeout=2");
+        assert!(of(Driver::Node, Role::Primary).ends_with("?target_session_attrs=primary&connect_timeout=2"));
+        assert!(of(Driver::Asyncpg, Role::Balanced).ends_with("?target_session_attrs=any"));
+        for driver in [Driver::Go, Driver::Asyncpg, Driver::Python] {
             let uri = of(driver, Role::Primary);
             assert!(
                 uri.starts_with("postgresql://ann@n2:5432,n1:5432/app?target_session_attrs=read-write"),

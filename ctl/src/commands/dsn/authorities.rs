@@ -5,11 +5,13 @@ use crate::failure::Failure;
 use crate::session::{Client, Intent};
 use proto::control::{Cluster, GetServerAuthoritiesRequest};
 use std::fs;
+use std::io::Write;
 use std::path::Path;
 
 const MARK: &str = "-----BEGIN CERTIFICATE-----";
+const END: &str = "-----END CERTIFICATE-----";
 
-/// Writes it, unless servers show other certificates.
+/// Adds the cluster's CA certificates to `file`, unless a server uses a different CA.
 pub(super) async fn write(frame: &Frame, cluster: &Cluster, file: &Path) -> Result<(), Failure> {
     let others = cluster
         .members
@@ -36,19 +38,80 @@ pub(super) async fn write(frame: &Frame, cluster: &Cluster, file: &Path) -> Resu
             file.display()
         ))
     };
-    match fs::read_to_string(file) {
-        Ok(there) if there == authorities => return Ok(()),
-        Ok(there) if !there.contains(MARK) => {
-            return Err(Failure::local(format!(
-                "file \"{}\" already exists and contains no certificates; choose another name",
-                file.display()
-            )));
-        }
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
-        _ => {}
+    let existing = match fs::read(file) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        Err(error) => return Err(failed(error)),
+    };
+    if !existing.trim().is_empty() && !existing.contains(MARK) {
+        return Err(Failure::local(format!(
+            "file \"{}\" already exists and contains no certificates; choose another name",
+            file.display()
+        )));
     }
-    if let Some(folder) = file.parent() {
-        fs::create_dir_all(folder).map_err(failed)?;
+    let kept = missing(&existing, &authorities).count();
+    if kept > 0 {
+        eprintln!(
+            "note: file \"{}\" also contains {kept} other certificate(s), which clients continue to trust",
+            file.display()
+        );
     }
-    fs::write(file, authorities).map_err(failed)
+    let addition = addition(&existing, &authorities);
+    if addition.is_empty() {
+        return Ok(());
+    }
+    append(file, &addition).map_err(failed)
+}
+
+/// Appending preserves the file's owner, mode and links, and clients never read an empty file.
+fn append(path: &Path, text: &str) -> std::io::Result<()> {
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    let mut file = fs::OpenOptions::new().create(true).append(true).open(path)?;
+    let length = file.metadata()?.len();
+    file.write_all(text.as_bytes()).inspect_err(|_| {
+        // OpenSSL rejects the entire file if its last certificate is incomplete.
+        let _ = file.set_len(length);
+    })
+}
+
+/// The base64 text of each certificate.
+fn certificates(pem: &str) -> impl Iterator<Item = &str> {
+    pem.split(MARK)
+        .skip(1)
+        .filter_map(|rest| Some(rest.split_once(END)?.0))
+}
+
+/// The certificates of `pem` that `other` lacks, regardless of line breaks.
+fn missing<'a>(pem: &'a str, other: &str) -> impl Iterator<Item = &'a str> {
+    let compact = |text: &str| text.split_whitespace().collect::<String>();
+    let known: Vec<String> = certificates(other).map(compact).collect();
+    certificates(pem).filter(move |text| !known.contains(&compact(text)))
+}
+
+/// The text to append to `existing` so that it contains every certificate of `wanted`.
+fn addition(existing: &str, wanted: &str) -> String {
+    let mut text: String = missing(wanted, existing)
+        .flat_map(|body| [MARK, body, END, "\n"])
+        .collect();
+    if !text.is_empty() && !existing.is_empty() && !existing.ends_with('\n') {
+        text.insert(0, '\n');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_missing_certificates_are_appended() {
+        let [old, new, other] = ["AAAA", "BBBB", "CCCC"].map(|body| format!("{MARK}\n{body}\n{END}\n"));
+        let both = format!("{new}{old}");
+        assert_eq!(addition("", &both), both);
+        assert_eq!(addition(&format!("# comment\n{other}{old}"), &both), new);
+        assert_eq!(addition(&both.replace('\n', "\r\n"), &both), "");
+        assert_eq!(addition(other.trim_end(), &new), format!("\n{new}"));
+    }
 }

@@ -1,28 +1,62 @@
 //! The forms that drivers take which do not use libpq.
 
-use super::{CONNECT_TIMEOUT, Role, Wanted, absolute, attributes, escaped, escaped_host, in_uri, uri};
+use super::{
+    CONNECT_TIMEOUT, Role, Wanted, absolute, attributes, escaped, escaped_host, in_uri, uri, uri_with,
+};
 use clap::ValueEnum;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Driver {
-    /// pgJDBC 42.2.20 or newer
+    /// pgJDBC 42.5.5 or newer
     Jdbc,
     /// pgx
     Go,
-    /// Postgres.js
+    /// Postgres.js; --tls requires version 4
     Node,
-    /// psycopg, asyncpg
+    /// psycopg
+    #[value(alias = "psycopg")]
     Python,
+    /// asyncpg
+    Asyncpg,
     /// Npgsql 6 or newer
     Dotnet,
 }
 
 pub(super) fn string(driver: Driver, hosts: &[(String, String)], args: &Wanted) -> String {
+    // pgx, Postgres.js and asyncpg send unknown options to the server, which rejects the connection.
+    let timeout = format!("connect_timeout={CONNECT_TIMEOUT}");
+    let target = format!("target_session_attrs={}", attributes(args.role));
     match driver {
-        Driver::Go | Driver::Node | Driver::Python => uri(hosts, args),
+        Driver::Python => uri(hosts, args),
+        Driver::Asyncpg => uri_with(hosts, args, &target),
+        Driver::Go => uri_with(hosts, args, &format!("{target}&{timeout}")),
+        Driver::Node => {
+            // Postgres.js rejects "any", and its "read-write" and "read-only" do not detect a standby.
+            let target = match args.role {
+                Role::Primary => "target_session_attrs=primary&",
+                Role::Replica => "target_session_attrs=prefer-standby&",
+                Role::ReadOnly => "target_session_attrs=standby&",
+                Role::Any | Role::Balanced => "",
+            };
+            uri_with(hosts, args, &format!("{target}{timeout}"))
+        }
         Driver::Jdbc => jdbc(hosts, args),
         Driver::Dotnet => dotnet(hosts, args),
     }
+}
+
+/// Behavior that no connection string can give this driver.
+pub(super) fn warnings(driver: Driver, role: Role) -> Vec<&'static str> {
+    let mut warnings = Vec::new();
+    if driver == Driver::Asyncpg {
+        warnings
+            .push("asyncpg cannot skip a server that does not respond; consider \"pgctl generate haproxy\"");
+    }
+    if role == Role::Balanced && matches!(driver, Driver::Go | Driver::Node | Driver::Asyncpg) {
+        warnings
+            .push("this driver cannot choose a random server; the string is the same as for \"--role any\"");
+    }
+    warnings
 }
 
 fn jdbc(hosts: &[(String, String)], args: &Wanted) -> String {
@@ -42,7 +76,10 @@ fn jdbc(hosts: &[(String, String)], args: &Wanted) -> String {
         .into_iter()
         .chain([format!("targetServerType={server}")])
         .chain(balance)
-        .chain([format!("connectTimeout={CONNECT_TIMEOUT}")]);
+        .chain([format!("connectTimeout={CONNECT_TIMEOUT}")])
+        // A hung server still accepts TCP connections. This limit, in milliseconds, is below connectTimeout because
+        // some versions share connectTimeout among all hosts.
+        .chain([format!("sslResponseTimeout={}", CONNECT_TIMEOUT * 1000 / 2)]);
     format!(
         "jdbc:postgresql://{}/{}?{}",
         hosts.join(","),
@@ -59,7 +96,10 @@ fn dotnet(hosts: &[(String, String)], args: &Wanted) -> String {
     let mut words = vec![("Host", hosts.join(","))];
     words.extend(args.dbname.clone().map(|name| ("Database", name)));
     words.extend(args.user.clone().map(|name| ("Username", name)));
-    words.push(("Target Session Attributes", attributes(args.role).to_owned()));
+    // Npgsql rejects this option with a single host. Without it, "read-only" would connect to the primary.
+    if hosts.len() > 1 || args.role == Role::ReadOnly {
+        words.push(("Target Session Attributes", attributes(args.role).to_owned()));
+    }
     if args.role == Role::Balanced {
         words.push(("Load Balance Hosts", "true".to_owned()));
     }

@@ -9,6 +9,7 @@ mod bad_luck;
 mod brutal;
 mod bucket;
 mod disks;
+mod drivers;
 mod dumps;
 mod duties;
 mod exit_codes;

@@ -1,0 +1,25 @@
+// Usage: pgx DSN QUERY
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"os"
+
+	"github.com/jackc/pgx/v4"
+)
+
+func main() {
+	ctx := context.Background()
+	connection, err := pgx.Connect(ctx, os.Args[1])
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer connection.Close(ctx)
+	var value string
+	if err := connection.QueryRow(ctx, os.Args[2]).Scan(&value); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(value)
+}
