@@ -11,7 +11,8 @@ use std::time::Duration;
 
 const DEVICES: &str = "fencing.devices";
 const FIELDS: [&str; 6] = ["node", "delay_s", "agent", "options", "command", "http"];
-const HTTP_FIELDS: [&str; 7] = [
+const HTTP_FIELDS: [&str; 8] = [
+    "ca_file",
     "method",
     "url",
     "expect",
@@ -142,11 +143,20 @@ fn http_call(value: &Value) -> Result<HttpCall, String> {
         Some(ValueKind::I64(code)) if (100..=599).contains(code) => Ok(u16::try_from(*code).unwrap_or(200)),
         Some(_) => Err(format!("http.{key} must be a status from 100 to 599")),
     };
+    let (url, status_url) = (url(&fields, "url")?, url(&fields, "status_url")?);
+    let ca_file = text(&fields, "ca_file")?.map(PathBuf::from);
+    if ca_file.as_ref().is_some_and(|file| file.is_relative()) {
+        return Err("http.ca_file must be an absolute path".to_owned());
+    }
+    if ca_file.is_some() && (url.starts_with("http://") || status_url.starts_with("http://")) {
+        return Err("http.ca_file requires https:// in url and status_url".to_owned());
+    }
     Ok(HttpCall {
         method,
-        url: url(&fields, "url")?,
+        url,
+        ca_file,
         expect: code("expect")?,
-        status_url: url(&fields, "status_url")?,
+        status_url,
         status_expect: code("status_expect")?,
         status_contains: text(&fields, "status_contains")?,
         headers: texts(&fields, "headers")?,
@@ -155,19 +165,15 @@ fn http_call(value: &Value) -> Result<HttpCall, String> {
 
 fn url(fields: &Table, key: &str) -> Result<String, String> {
     let url = text(fields, key)?.ok_or(format!("http.{key} is missing"))?;
-    if url.starts_with("https://") {
-        return Err(format!(
-            "http.{key}: HTTPS is not supported; use a command, such as command = [\"/usr/bin/curl\", ...] in a script"
-        ));
-    }
     let host = url
         .strip_prefix("http://")
+        .or_else(|| url.strip_prefix("https://"))
         .and_then(|rest| rest.split('/').next());
     let plain = url.bytes().all(|byte| byte.is_ascii_graphic());
     match host {
         Some(host) if plain && !host.is_empty() && !host.contains('@') => Ok(url),
         _ => Err(format!(
-            "http.{key} must be http://host[:port]/path; put credentials in headers"
+            "http.{key} must be http://host[:port]/path or https://host[:port]/path; put credentials in headers"
         )),
     }
 }
@@ -279,6 +285,9 @@ pub(super) fn shown(devices: &[FenceDevice]) -> toml::Value {
                 );
                 if let Some(text) = &call.status_contains {
                     http.insert("status_contains".to_owned(), words(text));
+                }
+                if let Some(file) = &call.ca_file {
+                    http.insert("ca_file".to_owned(), words(&file.display().to_string()));
                 }
                 http.insert("headers".to_owned(), secretless(&call.headers));
                 entry.insert("http".to_owned(), toml::Value::Table(http));
@@ -429,7 +438,8 @@ headers = { Authorization = "Bearer hunter2" }
                 "node = \"n2\"\nhttp = {{ url = \"{url}\", status_url = \"http://x/\" }}"
             ))
         };
-        refused(&http("https://x/off"), "HTTPS is not supported");
+        refused(&http("https://x/off\", ca_file = \"ca.crt"), "absolute path");
+        refused(&http("https://x/off\", ca_file = \"/ca.crt"), "requires https://");
         refused(&http("http://user:hunter@x/off"), "put credentials in headers");
         refused(&http("x/off"), "must be http://");
     }

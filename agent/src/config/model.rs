@@ -215,6 +215,8 @@ pub struct HttpCall {
     /// The status that says that the machine is off, if the text below is there, too.
     pub status_expect: u16,
     pub status_contains: Option<String>,
+    /// The only CAs that are trusted for HTTPS; `None` means the operating system's.
+    pub ca_file: Option<PathBuf>,
     pub headers: BTreeMap<String, String>,
 }
 

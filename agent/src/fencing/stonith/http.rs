@@ -2,12 +2,10 @@
 
 use super::{Answer, DeviceError, Power, excerpt};
 use crate::config::{HttpCall, is_secret};
-use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::{Method, Request};
-use hyper_util::rt::TokioIo;
+use anyhow::{Context, ensure};
+use reqwest::{Certificate, Client, Method, redirect};
+use std::path::Path;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// The longest answer that is read.
 const READ_AT_MOST: usize = 64 << 10;
@@ -77,7 +75,7 @@ async fn within(
     url: &str,
     doing: &'static str,
     deadline: Duration,
-) -> Result<(u16, Bytes), DeviceError> {
+) -> Result<(u16, Vec<u8>), DeviceError> {
     let answer = tokio::time::timeout(deadline, exchange(call, method, url)).await;
     let answer = answer.map_err(|_| DeviceError::TooLate {
         device: url.to_owned(),
@@ -92,34 +90,48 @@ async fn within(
     })
 }
 
-async fn exchange(call: &HttpCall, method: &str, url: &str) -> anyhow::Result<(u16, Bytes)> {
-    let rest = url.strip_prefix("http://").unwrap_or(url);
-    let (host, path) = match rest.split_once('/') {
-        Some((host, path)) => (host, format!("/{path}")),
-        None => (rest, "/".to_owned()),
-    };
-    let has_port = host
-        .rsplit_once(':')
-        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let address = if has_port {
-        host.to_owned()
-    } else {
-        format!("{host}:80")
-    };
-    let stream = TcpStream::connect(address.as_str()).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let driving = tokio::spawn(connection);
-    let mut request = Request::builder()
-        .method(Method::from_bytes(method.as_bytes())?)
-        .uri(path)
-        .header("host", host);
+async fn exchange(call: &HttpCall, method: &str, url: &str) -> anyhow::Result<(u16, Vec<u8>)> {
+    let (https, ca_file) = (url.starts_with("https://"), call.ca_file.clone());
+    let client = tokio::task::spawn_blocking(move || client(https, ca_file.as_deref())).await??;
+    let mut request = client.request(Method::from_bytes(method.as_bytes())?, url);
     for (name, value) in &call.headers {
         request = request.header(name, value);
     }
-    let answer = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
-    let status = answer.status().as_u16();
-    let body = Limited::new(answer.into_body(), READ_AT_MOST).collect().await;
-    driving.abort();
-    let body = body.map_err(|error| anyhow::anyhow!("{error}"))?;
-    Ok((status, body.to_bytes()))
+    let mut response = request.send().await.map_err(reqwest::Error::without_url)?;
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(reqwest::Error::without_url)? {
+        ensure!(
+            body.len() + chunk.len() <= READ_AT_MOST,
+            "response exceeds {READ_AT_MOST} bytes"
+        );
+        body.extend_from_slice(&chunk);
+    }
+    Ok((response.status().as_u16(), body))
+}
+
+/// Reads the CA certificates from disk, so a replaced file takes effect with the next request.
+fn client(https: bool, ca_file: Option<&Path>) -> anyhow::Result<Client> {
+    // This fails only if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    // Only the configured device may receive the credentials or report that a machine is off.
+    let builder = Client::builder()
+        .no_proxy()
+        .redirect(redirect::Policy::none())
+        .http1_only();
+    let builder = match (https, ca_file) {
+        // Plain HTTP must also work on a machine without CA certificates.
+        (false, _) => builder.tls_certs_only([]),
+        (true, None) => builder,
+        (true, Some(file)) => {
+            let context = || format!("could not load CA file \"{}\"", file.display());
+            builder.tls_certs_only(read_certificates(file).with_context(context)?)
+        }
+    };
+    Ok(builder.build()?)
+}
+
+fn read_certificates(file: &Path) -> anyhow::Result<Vec<Certificate>> {
+    let certificates = Certificate::from_pem_bundle(&std::fs::read(file)?)?;
+    ensure!(!certificates.is_empty(), "file contains no PEM certificates");
+    Ok(certificates)
 }

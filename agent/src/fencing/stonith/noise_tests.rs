@@ -69,6 +69,7 @@ fn rubbish_is_never_taken_for_a_machine_that_is_off() {
                 status_url: url,
                 status_expect: 200,
                 status_contains: Some(OFF.to_owned()),
+                ca_file: None,
                 headers: [].into(),
             };
             http::ask(&call, DEADLINE).await

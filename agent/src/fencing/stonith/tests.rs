@@ -236,6 +236,10 @@ const IS_OFF: &str = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\npower=off";
 const BROKEN: &str = "HTTP/1.1 500 No\r\ncontent-length: 9\r\n\r\npower=off";
 
 fn call(base: &str) -> Stonith {
+    call_with_ca(base, None)
+}
+
+fn call_with_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
     Stonith::new(vec![device(FenceMethod::Http(Box::new(HttpCall {
         method: "POST".to_owned(),
         url: format!("{base}/n1/off"),
@@ -243,6 +247,7 @@ fn call(base: &str) -> Stonith {
         status_url: format!("{base}/n1"),
         status_expect: 200,
         status_contains: Some("power=off".to_owned()),
+        ca_file,
         headers: [("Authorization".to_owned(), "Bearer abc".to_owned())].into(),
     })))])
 }
@@ -274,4 +279,49 @@ async fn an_http_device_that_fails_is_not_believed() {
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let silent = format!("http://{}", silent.local_addr().expect("an address"));
     assert!(call(&silent).status("n1", SHORT).await.is_err(), "nobody answers");
+}
+
+#[tokio::test]
+async fn a_redirect_is_not_followed() {
+    let moved = "HTTP/1.1 302 Found\r\nlocation: /n2\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+    let base = http_device(vec![moved, IS_OFF]).await;
+    let (power, _) = call(&base).status("n1", AMPLE).await.expect("a response");
+    assert_eq!(power, Power::On);
+}
+
+#[tokio::test]
+async fn an_https_device_is_verified_against_the_ca_file() {
+    let generate = || rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let (own, other) = (generate(), generate());
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![own.cert.der().clone()], key.into())
+        .unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let base = format!("https://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            if let Ok(mut stream) = acceptor.accept(stream).await {
+                let _ = stream.read(&mut [0; 4096]).await;
+                let _ = stream.write_all(IS_OFF.as_bytes()).await;
+                let _ = stream.shutdown().await;
+            }
+        }
+    });
+    assert!(call(&base).status("n1", AMPLE).await.is_err());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let stonith = call_with_ca(&base, Some(file.path().to_owned()));
+    for (pem, trusted) in [
+        (String::new(), false),
+        (other.cert.pem(), false),
+        (own.cert.pem(), true),
+    ] {
+        std::fs::write(file.path(), pem).unwrap();
+        let result = stonith.status("n1", AMPLE).await;
+        assert_eq!(result.is_ok(), trusted, "{result:?}");
+    }
 }
