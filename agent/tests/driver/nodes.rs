@@ -249,6 +249,7 @@ fn start_node(
         rewind_user: "pgctl_rewind".to_owned(),
         rewind_password: place.secrets.rewind_password.clone(),
         outside: std::collections::BTreeMap::new(),
+        peers_use_tls: true,
     };
     let instance = Instance::open(config, credentials).expect("an instance");
     let (killer, witness) = (instance.killer(), instance.killer());

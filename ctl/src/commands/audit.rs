@@ -45,6 +45,7 @@ pub async fn run(
     }
 }
 
+/// The agents' roles have random passwords, which must not expire, and a joining node can have any address.
 const CHECKS: &[Check] = &[
     server(
         "hba-error",
@@ -80,9 +81,11 @@ const CHECKS: &[Check] = &[
     server(
         "hba-everywhere",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s matches any client address', line_number), 'Restrict the entry to the client networks.'
+        "SELECT format('pg_hba.conf line %s matches any client address', line_number),
+                'Restrict the entry to the client networks. In a pgctl cluster, set postgres.hba.'
          FROM pg_hba_file_rules
-         WHERE auth_method <> 'reject' AND (address = 'all' OR netmask IN ('0.0.0.0', '::'))",
+         WHERE auth_method <> 'reject' AND (address = 'all' OR netmask IN ('0.0.0.0', '::'))
+           AND NOT (auth_method = 'scram-sha-256' AND user_name <@ '{pgctl_replication,pgctl_rewind,pgctl_upgrade}')",
     ),
     server(
         "hba-unencrypted",
@@ -106,13 +109,21 @@ const CHECKS: &[Check] = &[
            AND (early.database @> late.database OR early.database = '{all}' AND NOT 'replication' = ANY (late.database))
            AND (late.type = 'local' OR early.address = 'all'
                 OR early.address = late.address AND early.netmask IS NOT DISTINCT FROM late.netmask)
+           -- initdb's loopback entries are harmless after an entry with the same method.
+           AND (late.address IN ('127.0.0.1', '::1') AND late.auth_method = early.auth_method) IS NOT TRUE
          GROUP BY late.line_number",
     ),
     server(
         "superusers",
         Severity::Warning,
         "SELECT format('%I is a superuser and can log in', rolname), format('ALTER ROLE %I NOSUPERUSER', rolname)
-         FROM pg_roles WHERE rolsuper AND rolcanlogin AND oid <> 10",
+         FROM pg_roles WHERE rolsuper AND rolcanlogin AND oid <> 10 AND rolname <> 'pgctl_upgrade'",
+    ),
+    server(
+        "upgrade-role",
+        Severity::Note,
+        "SELECT 'the superuser pgctl_upgrade exists for a major upgrade', 'Finish or abort the upgrade to remove the role.'
+         FROM pg_roles WHERE rolname = 'pgctl_upgrade'",
     ),
     server(
         "password-md5",
@@ -130,7 +141,8 @@ const CHECKS: &[Check] = &[
         "password-endless",
         Severity::Note,
         "SELECT format('the password of %I never expires', rolname), format('ALTER ROLE %I VALID UNTIL ''...''', rolname)
-         FROM pg_authid WHERE rolcanlogin AND rolpassword IS NOT NULL AND coalesce(rolvaliduntil, 'infinity') = 'infinity'",
+         FROM pg_authid WHERE rolcanlogin AND rolpassword IS NOT NULL AND coalesce(rolvaliduntil, 'infinity') = 'infinity'
+           AND rolname <> ALL ('{pgctl_replication,pgctl_rewind,pgctl_upgrade}')",
     ),
     server(
         "no-tls",

@@ -123,6 +123,16 @@ async fn known_by_their_certificates(cluster: &Cluster) -> Result<()> {
     cluster
         .pgctl_ok(&["doctor", dsn.trim(), "--threshold", "danger"])
         .await?;
+    // The lab's own entry, "host all all all trust", is the only one that the audit reports.
+    let audit = cluster.pgctl(&["audit", dsn.trim(), "-o", "json"]).await?;
+    let audit = String::from_utf8_lossy(&audit.stdout);
+    for (id, count) in [
+        ("hba-everywhere", 1),
+        ("hba-unencrypted", 1),
+        ("password-endless", 0),
+    ] {
+        ensure!(audit.matches(id).count() == count, "{id}: {audit}");
+    }
     let other = new_secret(cluster.lab(), "stranger")?;
     std::fs::write(&file, trust::authorities_of_servers(&other)?)?;
     let said = ask(&dsn)?;
