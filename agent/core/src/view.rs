@@ -258,7 +258,7 @@ pub struct Restarted {
     pub killed: bool,
 }
 
-/// What a node says of its archive. Backups are decided by it, and nothing else.
+/// What a node says of its archive. It affects backups and the choice among safe failover candidates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveReport {
     /// Files that its server waits to have archived.

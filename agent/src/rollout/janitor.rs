@@ -9,6 +9,9 @@ use std::time::Duration;
 
 /// How often a repair asks for its locks.
 const TRIES: u32 = 8;
+/// A repair that blocks no query may work for any time, but has stalled if it waits this long for one lock or transaction.
+const STALL_MS: u64 = 300_000;
+const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 const OURS: &str = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'pgctl')";
 
@@ -206,11 +209,19 @@ async fn mend(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<u64, S
     let patient = sql.contains("CONCURRENTLY") || sql.contains("VALIDATE");
     let mut longest = 0;
     for number in 0..TRIES {
-        let timeout = if patient { 0 } else { lock_timeout_ms(number) };
-        worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
+        let timeout = if patient {
+            STALL_MS
+        } else {
+            lock_timeout_ms(number)
+        };
+        // The agent's session repairs the indexes of TOAST tables.
+        for session in [worker, agent] {
+            session.rows(&format!("SET lock_timeout = {timeout}")).await?;
+        }
         let (ran, stall) = look::of_index(agent, worker, object, sql).await;
         longest = longest.max(stall);
         match ran {
+            Err(error) if patient && error.code.as_deref() == Some(LOCK_NOT_AVAILABLE) => return Err(error),
             Err(error) if trouble(error.code.as_deref()) == Trouble::Locked && number + 1 < TRIES => {
                 tokio::time::sleep(Duration::from_millis(pause_ms(number, 500))).await;
             }

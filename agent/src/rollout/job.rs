@@ -140,7 +140,7 @@ impl Job {
             self.server.as_ref(),
             database,
             SqlRole::Agent,
-            &["synchronous_commit=on"],
+            &["synchronous_commit=on", "session_replication_role=origin"],
         )
         .await?)
     }

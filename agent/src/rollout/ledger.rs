@@ -13,10 +13,11 @@ const CREATE: &str = "BEGIN; CREATE SCHEMA IF NOT EXISTS pgctl; \
     CREATE TABLE IF NOT EXISTS pgctl.versions (version text PRIMARY KEY, state text NOT NULL, expansion jsonb NOT NULL, \
     begun timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(), \
     changed timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp()); COMMIT";
-/// Publications of all tables in a database that is followed: they would publish these two as well, and a subscriber stops at
-/// a table that it does not have.
-const PUBLISHED: &str = "SELECT string_agg(quote_ident(pubname), ', ' ORDER BY pubname) FROM pg_publication WHERE puballtables \
-    AND EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'logical' AND database = current_database())";
+const CREATE_VIEWS: &str = include_str!("ledger_views.sql");
+/// A `FOR ALL TABLES` publication would include the tables, and a subscriber stops at a table that it lacks. Other databases
+/// keep tables, which earlier releases can write and which only the rollout role can read.
+const NEEDS_VIEWS: &str = "SELECT EXISTS (SELECT FROM pg_publication WHERE puballtables) \
+    AND to_regclass('pgctl.rollout_steps') IS NULL AND to_regclass('pgctl.versions') IS NULL";
 /// A schema or table of that name that a lesser role owns could carry triggers, which would run with our rights.
 const SAFE: &str = "SELECT coalesce(bool_and(r.rolsuper), false) FROM (\
     SELECT nspowner AS owner FROM pg_namespace WHERE nspname = 'pgctl' UNION ALL \
@@ -47,14 +48,8 @@ pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), Stop> {
         .truth("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL AND to_regclass('pgctl.versions') IS NOT NULL")
         .await?
     {
-        if let Some(publications) = agent.text(PUBLISHED).await? {
-            return Err(Stop::Refused(format!(
-                "cannot create tables pgctl.rollout_steps and pgctl.versions: {publications} publishes all tables, and \
-                 replication stops on a subscriber that lacks them; create them on the subscribers and then here (docs/ddl.md, \
-                 \"Published databases\"), then run `pgctl ddl resume`"
-            )));
-        }
-        agent.rows(CREATE).await?;
+        let views = agent.truth(NEEDS_VIEWS).await?;
+        agent.rows(if views { CREATE_VIEWS } else { CREATE }).await?;
     }
     if !agent.truth(SAFE).await? {
         return Err(Stop::Refused(
@@ -130,10 +125,11 @@ pub(super) fn mark(job: &Job, step: u32) -> String {
 /// The statement that says that what a step makes was there before it, so that an undo leaves it alone.
 pub(super) fn mark_found(job: &Job, step: u32) -> String {
     format!(
-        "INSERT INTO pgctl.rollout_steps (rollout, step, epoch, complete, position) VALUES ({}, {step}, {}, true, '{{}}') \
-         ON CONFLICT (rollout, step) DO NOTHING",
+        "INSERT INTO pgctl.rollout_steps (rollout, step, epoch, complete, position) SELECT {}, {step}, {}, true, '{{}}' \
+         WHERE NOT EXISTS (SELECT FROM pgctl.rollout_steps WHERE {})",
         literal(&job.rollout.id.0),
-        job.epoch
+        job.epoch,
+        this(job, step)
     )
 }
 
@@ -142,11 +138,14 @@ pub(super) fn begin(job: &Job, step: u32) -> String {
     write(job, step, job.epoch, false)
 }
 
+/// Views do not support `ON CONFLICT`. Only one session writes a step (`Job::alone`).
 fn write(job: &Job, step: u32, epoch: Epoch, complete: bool) -> String {
     format!(
-        "INSERT INTO pgctl.rollout_steps (rollout, step, epoch, complete) VALUES ({}, {step}, {epoch}, {complete}) \
-         ON CONFLICT (rollout, step) DO UPDATE SET epoch = excluded.epoch, complete = excluded.complete, \
-         at = pg_catalog.clock_timestamp()",
+        "WITH changed AS (UPDATE pgctl.rollout_steps SET epoch = {epoch}, complete = {complete}, \
+         at = pg_catalog.clock_timestamp() WHERE {} RETURNING 1) \
+         INSERT INTO pgctl.rollout_steps (rollout, step, epoch, complete) SELECT {}, {step}, {epoch}, {complete} \
+         WHERE NOT EXISTS (SELECT FROM changed)",
+        this(job, step),
         literal(&job.rollout.id.0)
     )
 }

@@ -87,11 +87,11 @@ async fn grant(session: &dyn SqlSession, role: &str, rights: &Rights) -> Result<
 }
 
 fn make_role(role: &str) -> String {
-    format!(
-        "DO $pgctl$ BEGIN IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = {0}) THEN \
-         EXECUTE format('CREATE ROLE %I', {0}); END IF; END $pgctl$;",
+    pg_quote::do_block(&format!(
+        "BEGIN IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = {0}) THEN \
+         EXECUTE format('CREATE ROLE %I', {0}); END IF; END",
         literal(role)
-    )
+    )) + ";"
 }
 
 /// Loads a dump. Roles that it names are made first, without rights: it is theirs to own.
@@ -239,7 +239,7 @@ async fn looked_at(
             traced.scans.push(known.name.clone());
         }
     }
-    session.rows("COMMIT").await?;
+    bounded(session, "COMMIT").await?;
     Ok(())
 }
 

@@ -10,6 +10,7 @@
 use super::link::{self, Link, NAME, text};
 use super::primary::Primary;
 use super::turnover::{Mark, pass_a_mark};
+use super::wal_marker;
 use crate::postgres::{Session, sql_literal};
 use agent_core::cluster::{Cause, EpochRecord};
 use agent_core::time::WallTime;
@@ -137,11 +138,16 @@ pub(super) async fn record_baseline(session: &Session, commits: Commits) -> Resu
     if Baseline::read(session).await? == Some(baseline) {
         return Ok(());
     }
+    let kind = if wal_marker::is_used(session).await? {
+        "SEQUENCE"
+    } else {
+        "TABLE"
+    };
     let json = serde_json::to_string(&baseline).map_err(|error| error.to_string())?;
     text(
         session,
         DOING,
-        &format!("COMMENT ON TABLE pgctl_upgrade.mark IS {}", sql_literal(&json)),
+        &format!("COMMENT ON {kind} pgctl_upgrade.mark IS {}", sql_literal(&json)),
     )
     .await
     .map(drop)

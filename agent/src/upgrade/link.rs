@@ -86,13 +86,10 @@ pub(super) async fn publish(session: &Session) -> Result<(), String> {
         return Ok(());
     }
     let tables = text(session, doing, TABLES).await?;
-    let tables = tables.ok_or("found no table to publish, not even \"pgctl_upgrade.mark\"")?;
-    run(
-        session,
-        doing,
-        &format!("CREATE PUBLICATION {NAME} FOR TABLE {tables}"),
-    )
-    .await
+    let tables = tables
+        .map(|tables| format!("FOR TABLE {tables}"))
+        .unwrap_or_default();
+    run(session, doing, &format!("CREATE PUBLICATION {NAME} {tables}")).await
 }
 
 /// What a subscription begins with.

@@ -1,6 +1,8 @@
 //! Roles, databases and schemas, carried over by the new version's own programs.
 
+use super::link::text;
 use super::primary::{Primary, asked};
+use super::wal_marker;
 use crate::postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal, while_program_works};
 use agent_core::units::Span;
 use std::path::Path;
@@ -39,7 +41,7 @@ pub(super) async fn databases(old: &Session) -> Result<Vec<Database>, String> {
     Ok(rows.into_iter().filter_map(read).collect())
 }
 
-/// What the upgrade needs in a database: a row by which it is seen how far the other side is, and a guard against changes of the
+/// What the upgrade needs in a database: a marker that shows how far the other side is, and a guard against changes of the
 /// schema, which logical replication does not carry.
 pub(super) async fn prepare(session: &Session, system_id: &str) -> Result<(), String> {
     let there = format!(
@@ -54,11 +56,15 @@ pub(super) async fn prepare(session: &Session, system_id: &str) -> Result<(), St
     if found.is_some() {
         return Ok(());
     }
+    // The event triggers prevent new publications from here on.
+    let published = text(session, doing, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
+    let marker = match published {
+        Some(_) => MARKER_SEQUENCE.to_owned(),
+        None => format!("{MARKER_TABLE} INSERT INTO {OWN_SCHEMA}.mark VALUES (1, 0), (2, 0);"),
+    };
     let sql = format!(
-        "BEGIN; {OWN_OBJECTS} \
-         CREATE TABLE {OWN_SCHEMA}.other_side (system_id text); \
-         INSERT INTO {OWN_SCHEMA}.other_side VALUES ({}); \
-         INSERT INTO {OWN_SCHEMA}.mark VALUES (1, 0), (2, 0); COMMIT",
+        "BEGIN; CREATE SCHEMA {OWN_SCHEMA}; {marker} \
+         CREATE VIEW {OWN_SCHEMA}.other_side AS SELECT {}::text AS system_id; {FREEZE} COMMIT",
         sql_literal(system_id)
     );
     session
@@ -67,10 +73,12 @@ pub(super) async fn prepare(session: &Session, system_id: &str) -> Result<(), St
         .map_err(|error| error.to_string())
 }
 
+const MARKER_TABLE: &str = "CREATE TABLE pgctl_upgrade.mark (id int PRIMARY KEY, turn bigint NOT NULL);";
+/// Replaces the table where a `FOR ALL TABLES` publication would include it.
+const MARKER_SEQUENCE: &str = "CREATE SEQUENCE pgctl_upgrade.mark;";
+
 /// The agents' own sessions are let through: they see to their roles and rows at each promotion. Those of rollouts are not.
-const OWN_OBJECTS: &str = r"
-CREATE SCHEMA pgctl_upgrade;
-CREATE TABLE pgctl_upgrade.mark (id int PRIMARY KEY, turn bigint NOT NULL);
+const FREEZE: &str = r"
 CREATE FUNCTION pgctl_upgrade.freeze() RETURNS event_trigger LANGUAGE plpgsql AS $$
 DECLARE
     what text;
@@ -192,7 +200,11 @@ impl Programs<'_> {
             .filter_map(|row| row.into_iter().next()?)
             .collect();
         let schema = where_they_belong(&without_own_objects(&schema), &at_home_in_one);
-        let whole = format!("{schema}\n{OWN_OBJECTS}");
+        let marker = match wal_marker::is_used(&old.open(&database.name).await?).await? {
+            true => MARKER_SEQUENCE,
+            false => MARKER_TABLE,
+        };
+        let whole = format!("{schema}\nCREATE SCHEMA {OWN_SCHEMA}; {marker} {FREEZE}");
         let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1", "--single-transaction"];
         self.run("psql", &arguments, new, &database.name, Some(whole))
             .await?;

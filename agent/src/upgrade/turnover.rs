@@ -9,6 +9,7 @@ use super::primary::Primary;
 use super::readers::{self, Reader, Since};
 use super::schema::Database;
 use super::slot_copies;
+use super::wal_marker;
 use crate::config::HostPort;
 use crate::postgres::{Session, sql_literal};
 use futures::future::try_join_all;
@@ -59,6 +60,12 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
         let pair = Pair { sequences, ..pair };
         if continuity::verify(to, &pair.to).await?.is_none() {
             return Err(Gap::SubscriberFailedOver(name.clone()).to_string());
+        }
+        // Reverse replication would not work.
+        if wal_marker::is_used(&pair.from).await? != wal_marker::is_used(&pair.to).await? {
+            return Err(format!(
+                "agents of different versions prepared database \"{name}\"; run `pgctl upgrade abort` and start again"
+            ));
         }
         continuity::make_asynchronous(&pair.to).await?;
         // The side that has the clients is complete by definition, and becomes the subscriber.
@@ -193,7 +200,7 @@ pub(super) enum Mark {
 /// Commits a row on one side and waits for it on the other. Commits arrive in their order, so everything before it is there.
 ///
 /// It bears a number that was never there: after a failover the other side may have rows that this one has lost, and a count would
-/// take one of those for the new one.
+/// take one of those for the new one. A database without the marker table uses a [`wal_marker`] instead.
 pub(super) async fn pass_a_mark(
     from: &Session,
     to: &Session,
@@ -202,6 +209,24 @@ pub(super) async fn pass_a_mark(
     within: Duration,
 ) -> Result<(), String> {
     let begun = tokio::time::Instant::now();
+    let pause = || async move {
+        if begun.elapsed() > within {
+            return Err(format!(
+                "replication of database \"{}\" did not catch up within {} ms",
+                database.name,
+                within.as_millis()
+            ));
+        }
+        tokio::time::sleep(POLL).await;
+        Ok::<(), String>(())
+    };
+    if wal_marker::is_used(from).await? {
+        let mut wait = wal_marker::Wait::default();
+        while !wait.has_caught_up(from, to, database).await? {
+            pause().await?;
+        }
+        return Ok(());
+    }
     let (row, number) = (mark as i32, rand::random::<u64>() >> 1);
     let sent = format!("UPDATE pgctl_upgrade.mark SET turn = {number} WHERE id = {row} RETURNING 1");
     let sent = text(from, "write a replication marker", &sent).await?;
@@ -213,14 +238,7 @@ pub(super) async fn pass_a_mark(
         .await?
         .is_none()
     {
-        if begun.elapsed() > within {
-            return Err(format!(
-                "replication of database \"{}\" did not catch up within {} ms",
-                database.name,
-                within.as_millis()
-            ));
-        }
-        tokio::time::sleep(POLL).await;
+        pause().await?;
     }
     Ok(())
 }
@@ -229,7 +247,7 @@ pub(super) async fn pass_a_mark(
 const SEQUENCES: &str = "SELECT string_agg(format('SELECT %L, last_value, is_called FROM %I.%I', \
     format('%I.%I', n.nspname, c.relname), n.nspname, c.relname), ' UNION ALL ') \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' AND n.nspname <> 'pgctl' \
+    WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' AND n.nspname NOT IN ('pgctl', 'pgctl_upgrade') \
     AND (NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e') \
     OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension))";
 

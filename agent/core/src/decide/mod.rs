@@ -6,6 +6,7 @@ pub mod node;
 use crate::ids::NodeId;
 use crate::reason::Reason;
 use crate::time::MonoTime;
+use crate::view::NodeReport;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -72,6 +73,13 @@ impl<A> Decision<A> {
         self.wake_at = Some((at, why.to_owned()));
         self
     }
+}
+
+/// Whether unarchived WAL takes more space on a node than is still free. Assumes the default segment size.
+fn is_filling_up(report: &NodeReport) -> bool {
+    let free = report.pg.as_ref().and_then(|pg| pg.vitals.wal_disk()?.free_bytes);
+    free.zip(report.archive.as_ref())
+        .is_some_and(|(free, archive)| archive.ready.saturating_mul(16 << 20) > free)
 }
 
 /// Leaves only those that are `preferred`, if these are enough.

@@ -5,6 +5,7 @@
 mod adoption;
 mod ailing;
 mod apply;
+mod candidates;
 mod coordinator;
 mod copying;
 mod duties;

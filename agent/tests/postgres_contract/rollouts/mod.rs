@@ -8,6 +8,7 @@ mod half_way;
 mod in_the_way;
 mod leftovers;
 mod mortal;
+mod published;
 mod stage;
 mod visitor;
 

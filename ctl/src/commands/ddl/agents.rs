@@ -2,7 +2,7 @@
 
 use crate::cli::Globals;
 use crate::failure::Failure;
-use crate::session::{Intent, Session};
+use crate::session::{Intent, NO_TIMEOUT, Session};
 use proto::rollout::rollout_client::RolloutClient;
 use proto::rollout::{Status, StatusRequest};
 use std::time::Duration;
@@ -11,8 +11,6 @@ use tonic::transport::Channel;
 
 /// The largest answer: the schema of a database as SQL.
 const ANSWER_MAX: usize = 64 << 20;
-/// For what makes an agent read a whole schema, or start a server.
-const LONG: Duration = Duration::from_secs(300);
 
 /// A client of one agent.
 pub type Client = RolloutClient<Channel>;
@@ -27,9 +25,9 @@ pub async fn ask<T>(
     session.call_over(intent, over).await
 }
 
-/// A session that waits for what takes long.
+/// A session for requests whose duration grows with the database: schema dumps, traces and repairs.
 pub fn patient(globals: &Globals) -> Result<Session, Failure> {
-    Ok(globals.session()?.at_least(LONG))
+    Ok(globals.session()?.at_least(NO_TIMEOUT))
 }
 
 /// How the rollout stands; from the agent that carries it out, where that can be reached, for it alone knows what it is doing.

@@ -203,3 +203,34 @@ async fn database_settings_move_with_the_clients_and_compare_reads_whole_rows() 
     on_port(5433, "UPDATE goods SET amount = 1 WHERE id = 1")?;
     refused(cluster, &["upgrade", "compare"], "sides-differ").await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_adds_nothing_to_a_publication_of_all_tables_and_moves_every_row() -> Result<()> {
+    const PUBLISHED: &str = "SELECT string_agg(DISTINCT schemaname::text, ',') FROM pg_publication_tables WHERE pubname = 'everything'";
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let scene = Scene::start(&lab, "published", |cluster| {
+        cluster
+            .postgres(old)
+            .data_nodes(1)
+            .parameter("wal_level", "logical")
+    })
+    .await?;
+    let first = scene.cluster.node("n1").pg_address()?;
+    let second = new_servers(&[first])[0];
+    sql::query(first, TABLES).await?;
+    sql::query(first, "CREATE PUBLICATION everything FOR ALL TABLES").await?;
+    start(&scene, new, &[]).await?;
+    until_phase(&scene, "following").await?;
+    for (from, to, command, rows) in [
+        (first, second, "cutover", "100"),
+        (second, first, "rollback", "200"),
+    ] {
+        sql::query(from, INSERT).await?;
+        scene.cluster.pgctl_ok(&["upgrade", command, "--yes"]).await?;
+        assert_eq!(sql::value(to, COUNT).await?, rows);
+        assert_eq!(sql::value(to, PUBLISHED).await?, "public");
+    }
+    scene.writer.stop().await;
+    scene.cluster.pgctl_ok(&["upgrade", "compare"]).await.map(drop)
+}

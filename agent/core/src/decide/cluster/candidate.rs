@@ -2,7 +2,7 @@
 
 use super::{CoordinatorView, Round};
 use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, SyncSite, UNKNOWN_LOSS, gate};
-use crate::decide::prefer;
+use crate::decide::{is_filling_up, prefer};
 use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::view::{FenceReceipt, Server, WatchdogState};
@@ -92,11 +92,19 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
     let failed = |node: NodeId| leave_holder && !stays && view.state.holder == Some(node);
     let unwilling = |node: NodeId| !willing(view, node);
     let unfit = |node: NodeId| !fit(view, node);
-    let best = |node: NodeId| !failed(node) && !unwilling(node) && !unfit(node);
+    let usable = |node: NodeId| !failed(node) && !unwilling(node) && !unfit(node);
     let able = round
         .released
         .iter()
         .filter(|(_, release)| release.counted().is_some());
+    // An archive outage that filled the primary's disk fills other disks too. In async mode this only breaks ties.
+    let avoid_filling = view.state.settings.sync_mode != SyncMode::Async
+        && able
+            .clone()
+            .any(|(node, _)| usable(*node) && !fills_up(view, *node));
+    let filling = |node: NodeId| avoid_filling && fills_up(view, node);
+    let some_fill = round.released.keys().any(|node| filling(*node));
+    let best = |node: NodeId| usable(node) && !filling(node);
     let priorities = able
         .filter(|(node, _)| best(**node))
         .map(|(node, _)| view.state.priority(*node));
@@ -111,7 +119,7 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
     // In async mode, passing a standby over would trade commits for time.
     let some_slow =
         view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| slow(*node));
-    let choices: [(bool, &dyn Fn(NodeId) -> bool); 8] = [
+    let choices: [(bool, &dyn Fn(NodeId) -> bool); 9] = [
         (some_slow, &|node| {
             !best(node) || forgets(node) || slow(node) || view.state.priority(node) < highest
         }),
@@ -122,7 +130,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
         (by_priority, &|node| {
             !best(node) || view.state.priority(node) < highest
         }),
-        (true, &|node| !best(node)),
+        (some_fill, &|node| !best(node)),
+        (true, &|node| !usable(node)),
         (true, &|node| failed(node) || unwilling(node)),
         (true, &failed),
         (true, &unwilling),
@@ -203,6 +212,10 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     pg.is_some_and(|pg| !pg.missing_slots.is_none())
 }
 
+fn fills_up(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    view.fresh(node).is_some_and(is_filling_up)
+}
+
 fn is_full(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
     let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
@@ -264,7 +277,8 @@ fn grant_among(
 }
 
 /// The pledged node with the furthest position; of equals the preferred one, then one that may be promoted by itself,
-/// then one whose probes are well, then one that is not the holder that has just failed, then one with copies of all logical slots, then
+/// then one whose probes are well, then one that is not the holder that has just failed,
+/// then one whose disk is not filling with unarchived WAL, then one with copies of all logical slots, then
 /// the one with the highest priority, then the one with the least left to replay, then the lowest number.
 fn furthest(
     view: &CoordinatorView<'_>,
@@ -283,6 +297,7 @@ fn furthest(
                 willing(view, *node),
                 fit(view, *node),
                 view.state.holder != Some(*node),
+                !fills_up(view, *node),
                 !lacks_slots(view, *node),
                 view.state.priority(*node),
                 std::cmp::Reverse(backlog(view, *node).unwrap_or(u64::MAX)),

@@ -2,18 +2,12 @@
 
 use super::NodeView;
 use crate::cluster::{Pledged, Quorum, SyncMode};
+use crate::decide::is_filling_up;
 use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::shared::Shared;
 use crate::units::Size;
 use crate::view::{NodeReport, Server};
-
-/// Whether unarchived WAL takes more space on a node than is still free. Assumes the default segment size.
-fn is_filling_up(report: &NodeReport) -> bool {
-    let free = report.pg.as_ref().and_then(|pg| pg.vitals.wal_disk()?.free_bytes);
-    free.zip(report.archive.as_ref())
-        .is_some_and(|(free, archive)| archive.ready.saturating_mul(16 << 20) > free)
-}
 
 /// The node that would take over, as far as can be told from here: the coordinator decides.
 ///

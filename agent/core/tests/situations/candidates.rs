@@ -1,0 +1,108 @@
+//! The choice among failover candidates.
+
+use crate::fixtures::{N1, N2, N3, at, coordinator_view, report, round, rule, serving, standby, told};
+use agent_core::cluster::{Command, SyncMode};
+use agent_core::decide::cluster::{ClusterAction, decide};
+use agent_core::ids::{Epoch, NodeId};
+use agent_core::pg::Lsn;
+use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, Server};
+use agent_core::vitals::Disk;
+
+const END: u64 = 1 << 30;
+
+#[derive(Clone, Copy)]
+struct Standby {
+    received: u64,
+    unreplayed: u64,
+    /// Segments, on a volume with free space for 6,400.
+    unarchived: u64,
+}
+
+const HEALTHY: Standby = Standby {
+    received: END,
+    unreplayed: 0,
+    unarchived: 10,
+};
+const BEHIND: Standby = Standby {
+    received: END - 1,
+    ..HEALTHY
+};
+const FILLING: Standby = Standby {
+    unarchived: 7_000,
+    ..HEALTHY
+};
+const SLOW: Standby = Standby {
+    unreplayed: 64 << 20,
+    ..HEALTHY
+};
+
+fn report_of(node: NodeId, facts: Standby) -> NodeReport {
+    let mut pg = standby(at(2, facts.received), false);
+    if let Server::Standby(server) = &mut pg.server {
+        server.replay = Lsn(facts.received - facts.unreplayed);
+    }
+    pg.vitals.disks = vec![Disk {
+        wal: true,
+        data: true,
+        free_bytes: Some(100 << 30),
+        total_bytes: 400 << 30,
+        ..Disk::default()
+    }];
+    NodeReport {
+        archive: Some(ArchiveReport {
+            ready: facts.unarchived,
+            ..ArchiveReport::default()
+        }),
+        ..report(node, pg)
+    }
+}
+
+/// The successor of n1, whose commits waited for `k` of the two standbys.
+fn promoted(mode: SyncMode, k: u32, n2: Standby, n3: Standby) -> NodeId {
+    let mut state = serving(SyncMode::Quorum);
+    state.settings.sync_mode = mode;
+    state.sync = vec![rule(1, N1, k, &[N2, N3])];
+    let mut view = coordinator_view(N2, &state, vec![report_of(N2, n2), report_of(N3, n3)]);
+    view.memory.receipt = Some(FenceReceipt {
+        epoch: Epoch(1),
+        node: N1,
+        incarnation: 1,
+        clean_end: None,
+        data: None,
+    });
+    view.memory.round = Some(round(
+        2,
+        &[(N2, told(2, n2.received)), (N3, told(2, n3.received))],
+    ));
+    let decision = decide(&view);
+    match decision.actions.first() {
+        Some(ClusterAction::Propose(Command::ChangeEpoch(change))) => change.to,
+        _ => panic!("no grant: {decision:?}"),
+    }
+}
+
+#[test]
+fn an_archive_or_replay_backlog_loses_to_an_equally_safe_standby() {
+    assert_eq!(promoted(SyncMode::Quorum, 1, HEALTHY, HEALTHY), N2);
+    assert_eq!(promoted(SyncMode::Quorum, 2, HEALTHY, BEHIND), N2);
+    for backlog in [FILLING, SLOW] {
+        assert_eq!(promoted(SyncMode::Quorum, 1, backlog, HEALTHY), N3);
+        assert_eq!(promoted(SyncMode::Quorum, 2, backlog, BEHIND), N3);
+    }
+}
+
+#[test]
+fn a_backlog_never_costs_a_commit_or_prevents_a_failover() {
+    for backlog in [FILLING, SLOW] {
+        assert_eq!(promoted(SyncMode::Quorum, 1, backlog, BEHIND), N2);
+        assert_eq!(promoted(SyncMode::Async, 2, backlog, BEHIND), N2);
+        assert_eq!(promoted(SyncMode::Quorum, 1, backlog, backlog), N2);
+    }
+}
+
+#[test]
+fn a_filling_disk_outweighs_a_replay_backlog() {
+    for k in [1, 2] {
+        assert_eq!(promoted(SyncMode::Quorum, k, FILLING, SLOW), N3);
+    }
+}
