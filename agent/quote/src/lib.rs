@@ -19,6 +19,22 @@ pub fn literal(value: &str) -> String {
     }
 }
 
+/// A dollar-quoted function body. The tag is extended if `body` contains it, as a table or column name can.
+#[must_use]
+pub fn dollar_quoted(tag: &str, body: &str) -> String {
+    let mut opening = format!("${tag}");
+    while format!("{body}$").contains(&format!("{opening}$")) {
+        opening.push('_');
+    }
+    format!("{opening}${body}{opening}$")
+}
+
+/// A `DO` statement with this PL/pgSQL block.
+#[must_use]
+pub fn do_block(block: &str) -> String {
+    format!("DO {}", dollar_quoted("pgctl", &format!(" {block} ")))
+}
+
 /// A value in a libpq keyword/value connection string. Simple names, paths and lists stay unquoted.
 #[must_use]
 pub fn conninfo_value(value: &str) -> String {
@@ -63,6 +79,8 @@ mod tests {
         assert_eq!(literal("o'clock"), "'o''clock'");
         assert_eq!(literal(r"\'"), r"E'\\'''");
         assert_eq!(conninfo_value("/run/a,::1"), "/run/a,::1");
+        assert_eq!(do_block("BEGIN END"), "DO $pgctl$ BEGIN END $pgctl$");
+        assert_eq!(dollar_quoted("a", "x$a$ $a_"), "$a__$x$a$ $a_$a__$");
         assert_eq!(conninfo_value(""), "''");
         assert_eq!(conninfo_value(r"it's host=x \"), r"'it\'s host=x \\'");
         assert_eq!(setting("it's\\\r\n"), r"'it''s\\\r\n'");

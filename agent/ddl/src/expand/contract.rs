@@ -302,7 +302,7 @@ fn locked(
     )];
     if let Some(seconds) = unused_for_s.filter(|_| table.has_shadows()) {
         let gate = gate(expansion, goes, seconds);
-        sql.push(format!("DO $pgctl$ BEGIN {gate} END $pgctl$"));
+        sql.push(pg_quote::do_block(&format!("BEGIN {gate} END")));
     }
     sql
 }

@@ -148,10 +148,13 @@ fn function(expansion: &Expansion, name: &str, declared: &str, body: &str) -> St
         .map(|(name, value)| format!("SET {name} = {value}"))
         .collect();
     format!(
-        "CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {} AS $pgctl_{}$\n\
-         #variable_conflict use_column\nDECLARE\n{declared}\nBEGIN\n{body}\n  RETURN NEW;\nEND $pgctl_{}$",
+        "CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {} AS {}",
         settings.join(" "),
-        expansion.version,
-        expansion.version
+        pg_quote::dollar_quoted(
+            &format!("pgctl_{}", expansion.version),
+            &format!(
+                "\n#variable_conflict use_column\nDECLARE\n{declared}\nBEGIN\n{body}\n  RETURN NEW;\nEND "
+            )
+        )
     )
 }

@@ -182,17 +182,17 @@ fn index_step(table: &str, twin: &str, unique: bool, definition: &str, if_exists
 fn partitions_as_planned(table: &Table) -> String {
     let name = table.sql();
     let planned: Vec<String> = table.partitions.iter().map(|it| literal(it)).collect();
-    format!(
-        "DO $pgctl$ BEGIN IF ARRAY(SELECT relid::pg_catalog.oid FROM pg_catalog.pg_partition_tree({}) WHERE level > 0 ORDER BY 1) <> \
+    pg_quote::do_block(&format!(
+        "BEGIN IF ARRAY(SELECT relid::pg_catalog.oid FROM pg_catalog.pg_partition_tree({}) WHERE level > 0 ORDER BY 1) <> \
          ARRAY(SELECT pg_catalog.to_regclass(it)::pg_catalog.oid FROM pg_catalog.unnest(ARRAY[{}]::text[]) it ORDER BY 1) THEN RAISE \
-         EXCEPTION {}; END IF; END $pgctl$",
+         EXCEPTION {}; END IF; END",
         literal(&name),
         planned.join(", "),
         literal(&format!(
             "the partitions of {} have changed since planning; run `pgctl ddl abort --undo` and expand again",
             name.replace('%', "%%")
         ))
-    )
+    ))
 }
 
 /// No server builds the index of a partitioned table CONCURRENTLY: first there is an empty one, which is not valid, then each
@@ -232,13 +232,13 @@ fn parts(table: &Table, index: &Index) -> Vec<Step> {
         .map(|part| format!("[{}, {}]", literal(&part.above), literal(&part.twin)))
         .collect();
     // A partition that was dropped or detached meanwhile is not missed.
-    let attached = format!(
-        "DO $pgctl$ DECLARE it text[]; BEGIN FOREACH it SLICE 1 IN ARRAY ARRAY[{}] LOOP \
+    let attached = pg_quote::do_block(&format!(
+        "DECLARE it text[]; BEGIN FOREACH it SLICE 1 IN ARRAY ARRAY[{}] LOOP \
          IF EXISTS (SELECT FROM pg_catalog.pg_index i JOIN pg_catalog.pg_inherits p ON p.inhrelid = i.indrelid \
          WHERE i.indexrelid = pg_catalog.to_regclass(it[2])) THEN \
-         EXECUTE pg_catalog.format('ALTER INDEX %s ATTACH PARTITION %s', it[1], it[2]); END IF; END LOOP; END $pgctl$",
+         EXECUTE pg_catalog.format('ALTER INDEX %s ATTACH PARTITION %s', it[1], it[2]); END IF; END LOOP; END",
         pairs.join(", ")
-    );
+    ));
     // What is a part of it goes with it.
     let undo = format!(
         "DROP INDEX IF EXISTS {}.{}",
@@ -258,12 +258,12 @@ fn whole(table: &Table) -> Option<String> {
         .map(|index| literal(&format!("{}.{}", quote(&table.schema), quote(&index.twin))))
         .collect();
     (!twins.is_empty()).then(|| {
-        format!(
-            "DO $pgctl$ DECLARE it text; BEGIN FOREACH it IN ARRAY ARRAY[{}] LOOP IF NOT EXISTS (SELECT FROM pg_catalog.pg_index \
+        pg_quote::do_block(&format!(
+            "DECLARE it text; BEGIN FOREACH it IN ARRAY ARRAY[{}] LOOP IF NOT EXISTS (SELECT FROM pg_catalog.pg_index \
              WHERE indexrelid = pg_catalog.to_regclass(it) AND indisvalid) THEN RAISE EXCEPTION 'the new index % is not valid; create the missing partition index that `pgctl ddl janitor` reports, then run `pgctl ddl resume`', it; END IF; END LOOP; \
-             END $pgctl$",
+             END",
             twins.join(", ")
-        )
+        ))
     })
 }
 
@@ -333,15 +333,15 @@ fn verify(table: &Table) -> Step {
             )
         })
         .collect();
-    patient(format!(
-        "DO $pgctl$ DECLARE wrong bigint; BEGIN SELECT count(*) INTO wrong FROM {name} AS it WHERE {}; IF wrong > 0 THEN RAISE \
-         EXCEPTION {}, wrong; END IF; END $pgctl$",
+    patient(pg_quote::do_block(&format!(
+        "DECLARE wrong bigint; BEGIN SELECT count(*) INTO wrong FROM {name} AS it WHERE {}; IF wrong > 0 THEN RAISE \
+         EXCEPTION {}, wrong; END IF; END",
         differ.join(" OR "),
         literal(&format!(
             "% rows of {} have a new column value that differs from the converted old value; check that the conversion is deterministic",
             name.replace('%', "%%")
         ))
-    ))
+    )))
 }
 
 /// Reads, and stops nobody.

@@ -57,17 +57,17 @@ pub fn watch(
     };
     // One look at all locks: between two of them a program would come and go, and seem to hold one without the other.
     // Keys of other tables that point here are checked under ROW SHARE: they are no program's use.
-    let sql = format!(
-        "DO $pgctl$ DECLARE ends timestamptz := clock_timestamp() + interval '{length} seconds'; found text; BEGIN LOOP \
+    let sql = pg_quote::do_block(&format!(
+        "DECLARE ends timestamptz := clock_timestamp() + interval '{length} seconds'; found text; BEGIN LOOP \
          {written} PERFORM pg_stat_clear_snapshot(); WITH held AS MATERIALIZED (SELECT * FROM pg_locks) SELECT format('pid %s (role %s, application %s) uses %s', l.pid, a.usename, \
          coalesce(a.application_name, '?'), l.relation::regclass) INTO found FROM held l JOIN pg_stat_activity a ON a.pid = l.pid JOIN (VALUES \
          {}) pair(base, version) ON {condition} WHERE l.locktype = 'relation' AND l.granted AND l.mode IN ('AccessShareLock', \
          'RowExclusiveLock') AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AND l.pid <> \
          pg_backend_pid() AND a.usesysid IS NOT NULL AND coalesce(a.application_name, '') NOT IN ({NOT_PROGRAMS}) LIMIT 1; IF found IS NOT NULL \
          THEN RAISE EXCEPTION 'the {goes} version is in use: %', found USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF; EXIT WHEN clock_timestamp() >= ends; PERFORM \
-         pg_sleep(0.1); END LOOP; END $pgctl$",
+         pg_sleep(0.1); END LOOP; END",
         pairs.join(", ")
-    );
+    ));
     let count = seconds.div_ceil(length);
     (0..count)
         .map(|_| transaction(vec![sql.clone()], Vec::new(), vec![NOTHING.to_owned()]))
