@@ -73,7 +73,7 @@ pub fn read(text: &str, slot: &str) -> Result<OtherSite, String> {
     Ok(OtherSite {
         servers: hosts.into_iter().map(str::to_owned).zip(ports).collect(),
         user: needed("user")?.to_owned(),
-        password: needed("password")?.to_owned(),
+        password: needed("password")?.into(),
         tls: tls.collect::<BTreeMap<_, _>>(),
         slot: Some(slot.to_owned()).filter(|slot| !slot.is_empty()),
     })
@@ -87,7 +87,7 @@ mod tests {
     fn hosts_and_ports_are_put_together() {
         let site = read("host=a,b port=5433 user=u password='p w' sslmode=require", "").expect("fine");
         assert_eq!(site.servers, [("a".to_owned(), 5433), ("b".to_owned(), 5433)]);
-        assert_eq!((site.user.as_str(), site.password.as_str()), ("u", "p w"));
+        assert_eq!((site.user.as_str(), site.password.expose()), ("u", "p w"));
         assert_eq!(site.tls.len(), 1);
         assert_eq!(site.to_string(), "a:5433, b:5433");
         let site = read("postgres://u:p@a:1,b:2/x", "second").expect("fine");

@@ -6,8 +6,8 @@ use agent_core::cluster::Secrets;
 #[must_use]
 pub fn new_secrets() -> Secrets {
     Secrets {
-        replication_password: password(),
-        rewind_password: password(),
+        replication_password: password().into(),
+        rewind_password: password().into(),
     }
 }
 
@@ -23,7 +23,7 @@ mod tests {
     #[test]
     fn no_password_is_used_twice() {
         let (one, two) = (new_secrets(), new_secrets());
-        assert_eq!(one.replication_password.len(), 64);
+        assert_eq!(one.replication_password.expose().len(), 64);
         assert_ne!(one.replication_password, two.replication_password);
         assert_ne!(one.replication_password, one.rewind_password);
     }

@@ -41,9 +41,9 @@ pub fn credentials(state: &ClusterState) -> Credentials {
         let site = &following.site;
         return Credentials {
             replication_user: site.user.clone(),
-            replication_password: site.password.clone(),
+            replication_password: site.password.expose().to_owned(),
             rewind_user: site.user.clone(),
-            rewind_password: site.password.clone(),
+            rewind_password: site.password.expose().to_owned(),
             outside: site.tls.clone(),
             // The role is the operator's, and other clients may use it.
             peers_use_tls: false,
@@ -55,9 +55,9 @@ pub fn credentials(state: &ClusterState) -> Credentials {
         // Older agents make some connections without TLS.
         peers_use_tls: state.level >= 3,
         replication_user: "pgctl_replication".to_owned(),
-        replication_password: secrets.replication_password.clone(),
+        replication_password: secrets.replication_password.expose().to_owned(),
         rewind_user: "pgctl_rewind".to_owned(),
-        rewind_password: secrets.rewind_password.clone(),
+        rewind_password: secrets.rewind_password.expose().to_owned(),
     }
 }
 

@@ -215,7 +215,7 @@ impl Lease {
         let found: Vec<_> = found.collect();
         let mut sides = self.shared.lock();
         sides.me = me;
-        let key = Key::derive(&state.cluster_id, &state.secrets.replication_password);
+        let key = Key::derive(&state.cluster_id, state.secrets.replication_password.expose());
         if let Some(former) = sides.key.replace(key.clone()).filter(|former| *former != key) {
             sides.former_key = Some((former, clock::read().plus(FORMER_KEY)));
         }

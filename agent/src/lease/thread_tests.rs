@@ -73,8 +73,8 @@ fn state(peers: &[&str]) -> ClusterState {
         members: members.collect(),
         settings: Box::default(),
         secrets: Secrets {
-            replication_password: "r".to_owned(),
-            rewind_password: "w".to_owned(),
+            replication_password: "r".into(),
+            rewind_password: "w".into(),
         },
         auto_standbys: false,
         refuses_clients: false,

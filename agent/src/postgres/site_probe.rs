@@ -1,19 +1,19 @@
 //! Asks the servers of another site for their role and WAL position.
 //!
-//! The probe runs `psql` over a replication connection. It therefore logs in exactly as the WAL receiver does, with any
-//! authentication method and TLS option, and needs no further `pg_hba.conf` entry.
+//! The probe logs in as the WAL receiver does, so it needs no further `pg_hba.conf` entry.
 
 use super::Instance;
-use super::conf_text::write_conninfo;
 use super::owned_settings::STANDBY_CLUSTER;
 use agent_core::cluster::OtherSite;
 use agent_core::handover::{RemoteServer, RemoteState};
 use agent_core::pg::{Position, SystemId, TimelineId};
 use futures::future::join_all;
-use std::process::Stdio;
+use pg_client::{Error, Target};
+use std::io;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,58 +36,57 @@ impl Instance {
     }
 
     async fn identify_remote(&self, site: &OtherSite, host: &str, port: u16) -> RemoteState {
-        let port = port.to_string();
-        let mut options = vec![
-            ("host", host),
-            ("port", &port),
-            ("user", &site.user),
-            ("replication", "true"),
-            ("application_name", "pgctl-site-probe"),
-            // With this, only recovery makes a transaction read-only. PostgreSQL 13 has no in_hot_standby.
-            ("options", "-c default_transaction_read_only=off"),
-        ];
-        options.extend(
-            site.tls
-                .iter()
-                .map(|(name, value)| (name.as_str(), value.as_str())),
-        );
-        let mut psql = tokio::process::Command::from(self.program_command(&self.binaries().program("psql")));
-        psql.args(["-AtXw", "-d", &write_conninfo(&options)])
-            .args(["-c", "IDENTIFY_SYSTEM", "-c", "SHOW transaction_read_only"])
-            // This command fails on a server that pgctl does not manage.
-            .args(["-c", &format!("SHOW {STANDBY_CLUSTER}")])
-            .env("PGPASSWORD", &site.password)
-            .stdin(Stdio::null())
-            .kill_on_drop(true);
-        let error = match timeout(QUERY_TIMEOUT, psql.output()).await {
-            Ok(Ok(output)) => match parse(&String::from_utf8_lossy(&output.stdout)) {
-                Some(state) => return state,
-                None => String::from_utf8_lossy(&output.stderr)
-                    .split_whitespace()
-                    .collect::<Vec<_>>()
-                    .join(" "),
-            },
-            Ok(Err(error)) => format!("could not run psql: {error}"),
+        let probe = Box::pin(async {
+            let target = self
+                .site_target(host, port, &site.user, &site.tls)
+                .await
+                .map_err(|error| error.to_string())?
+                .with("password", site.password.expose())
+                .with("replication", "true")
+                .with("application_name", "pgctl-site-probe")
+                // With this, only recovery makes a transaction read-only. PostgreSQL 13 has no in_hot_standby.
+                .with_settings(&["default_transaction_read_only=off"]);
+            identify(&target).await.map_err(|error| error.to_string())
+        });
+        let error = match timeout(QUERY_TIMEOUT, probe).await {
+            Ok(Ok(state)) => return state,
+            Ok(Err(error)) => error,
             Err(_) => format!("no response within {} s", QUERY_TIMEOUT.as_secs()),
         };
         RemoteState::Unknown { error }
     }
 }
 
-fn parse(output: &str) -> Option<RemoteState> {
-    let mut lines = output.lines();
-    let mut identity = lines.next()?.split('|');
-    let system_id = SystemId(identity.next()?.parse().ok()?);
-    let position = Position {
-        timeline: TimelineId(identity.next()?.parse().ok()?),
-        lsn: identity.next()?.parse().ok()?,
+async fn identify(target: &Target) -> Result<RemoteState, Error> {
+    let mut server = target.connect().await.map_err(|error| error.last)?;
+    let identity = server.command("IDENTIFY_SYSTEM").await?.concat();
+    let read_only = server.value("SHOW transaction_read_only").await?;
+    let may_fail_over = match server.value(&format!("SHOW {STANDBY_CLUSTER}")).await {
+        Ok(value) => value == "off",
+        // pgctl does not manage this server.
+        Err(error) if error.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => false,
+        Err(error) => return Err(error),
     };
-    match lines.next()? {
+    server.close().await;
+    parse(&identity, &read_only, may_fail_over)
+        .ok_or_else(|| io::Error::other("invalid response from the server").into())
+}
+
+fn parse(identity: &[Option<String>], read_only: &str, may_fail_over: bool) -> Option<RemoteState> {
+    let [Some(system_id), Some(timeline), Some(lsn), ..] = identity else {
+        return None;
+    };
+    let system_id = SystemId(system_id.parse().ok()?);
+    let position = Position {
+        timeline: TimelineId(timeline.parse().ok()?),
+        lsn: lsn.parse().ok()?,
+    };
+    match read_only {
         "off" => Some(RemoteState::Primary { system_id }),
         "on" => Some(RemoteState::Standby {
             system_id,
             position,
-            may_fail_over: lines.next() == Some("off"),
+            may_fail_over,
         }),
         _ => None,
     }

@@ -177,7 +177,7 @@ impl Job<'_> {
 
     async fn build(&self) -> Result<(), String> {
         let session = self.own_session().await?;
-        let sql = role_for_upgrades(&self.upgrade.password);
+        let sql = role_for_upgrades(self.upgrade.password.expose());
         session.rows(&sql).await.map_err(|error| error.message)?;
         if self.upgrade.copies_files {
             self.bring_a_copy().await?;

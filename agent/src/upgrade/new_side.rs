@@ -195,15 +195,11 @@ impl Upgrades {
             .server
             .as_ref()
             .map_or("postgres", |server| server.superuser());
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host_path(folder)
-            .port(port)
-            .user(superuser)
-            .dbname("postgres")
-            .application_name("pgctl-upgrade");
+        let target = pg_client::Target::socket(folder, port, superuser)
+            .with("dbname", "postgres")
+            .with("application_name", "pgctl-upgrade");
         // Until the new server runs there is nothing to see to.
-        let Ok(session) = Session::open(&config, "the new server".to_owned(), LOOK).await else {
+        let Ok(session) = Session::open(&target, "the new server".to_owned(), LOOK).await else {
             return;
         };
         let session: &dyn SqlSession = &session;
@@ -215,7 +211,7 @@ impl Upgrades {
                 (true, _) => Ok(()),
                 (false, UpgradePhase::Finished) => takedown::role(session).await,
                 (false, UpgradePhase::Building) => {
-                    let made = session.rows(&role_for_upgrades(&upgrade.password)).await;
+                    let made = session.rows(&role_for_upgrades(upgrade.password.expose())).await;
                     made.map(drop).map_err(|error| error.message)
                 }
                 (false, _) => Ok(()),

@@ -251,7 +251,7 @@ timing = "wan"
             to: 18,
             bin_dir: None,
             port_offset: 1,
-            password: String::new(),
+            password: "".into(),
             transfer: None,
             copies_files: false,
             stopped_at: None,

@@ -7,6 +7,7 @@ use crate::config::HostPort;
 use crate::ports::{SqlRows, SqlSession};
 use crate::postgres::{Session, UPGRADE_ROLE, write_conninfo};
 use agent_core::cluster::{ClusterState, MemberKind, Upgrade};
+use agent_core::redact::Secret;
 use agent_core::time::WallTime;
 use agent_core::units::Span;
 use futures::future::join_all;
@@ -21,7 +22,7 @@ const CONNECT: Duration = Duration::from_secs(2);
 const STALL: Duration = Duration::from_secs(1_800);
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 /// No query of an upgrade's is written to the server's log: a subscription has a password in it.
-const OPTIONS: &str = "-c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=5000 -c default_transaction_read_only=off \
+const OPTIONS: &str = "-c statement_timeout=0 -c lock_timeout=5000 -c default_transaction_read_only=off \
     -c synchronous_commit=on -c log_statement=none -c log_min_duration_statement=-1 -c log_min_error_statement=panic";
 /// Not ended with the sessions of clients: see `postgres::clients`.
 const APPLICATION: &str = "pgctl-upgrade";
@@ -38,7 +39,7 @@ pub(super) struct Primary {
     pub upgrade_started: WallTime,
     /// Every server of the cluster.
     servers: Vec<HostPort>,
-    password: String,
+    password: Secret,
 }
 
 impl Primary {
@@ -100,17 +101,13 @@ impl Primary {
 
     /// A session of the role that belongs to the upgrade.
     pub async fn open(&self, database: &str) -> Result<Session, String> {
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host(&self.address.host)
-            .port(self.address.port)
-            .user(UPGRADE_ROLE)
-            .password(&self.password)
-            .dbname(database)
-            .application_name(APPLICATION)
-            .options(OPTIONS);
+        let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
+            .with("password", self.password.expose())
+            .with("dbname", database)
+            .with("application_name", APPLICATION)
+            .with("options", OPTIONS);
         let to = format!("{} at {}", database, self.address);
-        Session::open(&config, to, CONNECT)
+        Session::open(&target, to, CONNECT)
             .await
             .map_err(|error| error.to_string())
     }
@@ -129,7 +126,7 @@ impl Primary {
             ("options", &format!("-c role={owner}")),
             ("connect_timeout", "5"),
         ]);
-        (conninfo, &self.password)
+        (conninfo, self.password.expose())
     }
 
     /// Runs a statement whose duration grows with the data, for as long as its backend works. `session` must come from
@@ -171,7 +168,7 @@ impl Primary {
             ("port", &list(|server| server.port.to_string())),
             ("target_session_attrs", "read-write"),
             ("user", UPGRADE_ROLE),
-            ("password", &self.password),
+            ("password", self.password.expose()),
             ("dbname", database),
             ("connect_timeout", "2"),
             ("keepalives_idle", "2"),

@@ -208,7 +208,7 @@ impl Wire for UpgradeService {
             to,
             bin_dir: Some(bin_dir).filter(|dir| !dir.is_empty()),
             port_offset,
-            password: format!("{:032x}", rand::random::<u128>()),
+            password: format!("{:032x}", rand::random::<u128>()).into(),
             transfer,
             copies_files: copies_files && transfer.is_none(),
         };

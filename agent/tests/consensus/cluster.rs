@@ -85,7 +85,7 @@ async fn three_nodes_found_one_cluster_in_whatever_order_they_start() {
         let state = handles[0].state();
         assert_eq!(state.members.len(), 3);
         assert_eq!(state.next_node, 4);
-        assert_eq!(state.secrets.replication_password.len(), 64);
+        assert_eq!(state.secrets.replication_password.expose().len(), 64);
         assert_eq!(
             state.voters.all().len(),
             3,

@@ -84,8 +84,8 @@ impl Nodes {
             });
         let mut state = ClusterState::default();
         let secrets = Secrets {
-            replication_password: "r".repeat(16),
-            rewind_password: "w".repeat(16),
+            replication_password: "r".repeat(16).into(),
+            rewind_password: "w".repeat(16).into(),
         };
         state
             .apply(&Command::Found {
@@ -245,9 +245,9 @@ fn start_node(
     }
     let credentials = Credentials {
         replication_user: "pgctl_replication".to_owned(),
-        replication_password: place.secrets.replication_password.clone(),
+        replication_password: place.secrets.replication_password.expose().to_owned(),
         rewind_user: "pgctl_rewind".to_owned(),
-        rewind_password: place.secrets.rewind_password.clone(),
+        rewind_password: place.secrets.rewind_password.expose().to_owned(),
         outside: std::collections::BTreeMap::new(),
         peers_use_tls: true,
     };

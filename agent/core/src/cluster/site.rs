@@ -7,6 +7,7 @@
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, Rejected, UPGRADE_LEVEL};
 use crate::ids::{Epoch, NodeId};
+use crate::redact::Secret;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ pub struct OtherSite {
     /// Host and port of each, of which one takes writes.
     pub servers: Vec<(String, u16)>,
     pub user: String,
-    pub password: String,
+    pub password: Secret,
     /// What a connection string says about TLS, by its keywords.
     #[serde(default)]
     pub tls: BTreeMap<String, String>,

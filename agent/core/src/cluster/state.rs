@@ -1,6 +1,7 @@
 use super::{HandFence, LeaseVoters, Replica, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::pg::{Lsn, SystemId, TimelineId};
+use crate::redact::Secret;
 use crate::time::WallTime;
 use crate::view::StandbyConnection;
 use serde::{Deserialize, Serialize};
@@ -169,8 +170,8 @@ pub enum MemberKind {
 /// The passwords of the roles that the agents use, made when the cluster is created.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
-    pub replication_password: String,
-    pub rewind_password: String,
+    pub replication_password: Secret,
+    pub rewind_password: Secret,
 }
 
 impl std::fmt::Debug for Secrets {

@@ -8,6 +8,7 @@
 use super::apply::{Outcome, conflict};
 use super::{Admission, Applied, ClusterState, Transfer};
 use crate::ids::{Epoch, NodeId, RequestId};
+use crate::redact::Secret;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -93,7 +94,7 @@ pub struct Upgrade {
     /// The new cluster's ports are higher by this than those of this one.
     pub port_offset: u16,
     /// Of the role that the two clusters use with each other.
-    pub password: String,
+    pub password: Secret,
     /// Clients wait while `pg_upgrade` makes the new data; `None`: these are copied and kept in step by logical replication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer: Option<Transfer>,
@@ -140,7 +141,7 @@ pub enum UpgradeAct {
         to: u32,
         bin_dir: Option<String>,
         port_offset: u16,
-        password: String,
+        password: Secret,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         transfer: Option<Transfer>,
         #[serde(default, skip_serializing_if = "super::state::is_false")]

@@ -59,7 +59,7 @@ fn ready() -> ClusterState {
         to: 18,
         bin_dir: None,
         port_offset: 1,
-        password: "x".to_owned(),
+        password: "x".into(),
         transfer: Some(Transfer::Link),
         copies_files: false,
     };

@@ -14,7 +14,7 @@ fn elsewhere() -> OtherSite {
     OtherSite {
         servers: vec![("a".to_owned(), 1), ("b".to_owned(), 2)],
         user: "site".to_owned(),
-        password: "secret".to_owned(),
+        password: "secret".into(),
         tls: BTreeMap::new(),
         slot: Some("second".to_owned()),
     }

@@ -28,7 +28,7 @@ fn at_work() -> ClusterState {
             to: 18,
             bin_dir: None,
             port_offset: 1,
-            password: "x".to_owned(),
+            password: "x".into(),
             transfer: None,
             copies_files: false,
         }),

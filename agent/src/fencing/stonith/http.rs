@@ -2,6 +2,7 @@
 
 use super::{Answer, DeviceError, Power, excerpt};
 use crate::config::{HttpCall, is_secret};
+use agent_core::redact;
 use anyhow::{Context, ensure};
 use reqwest::{Certificate, Client, Method, redirect};
 use std::path::Path;
@@ -21,7 +22,7 @@ pub(super) async fn order(call: &HttpCall, deadline: Duration) -> Result<Answer,
         })
     } else {
         Err(DeviceError::Failed {
-            device: call.url.clone(),
+            device: redact::text(&call.url),
             doing: "off",
             how: format!("status {status} instead of {}", call.expect),
             output,
@@ -35,7 +36,7 @@ pub(super) async fn ask(call: &HttpCall, deadline: Duration) -> Result<(Power, A
     // A server that fails knows nothing of the machine, unless the operator says that this very status means "off".
     if status != call.status_expect && status >= 400 {
         return Err(DeviceError::Failed {
-            device: call.status_url.clone(),
+            device: redact::text(&call.status_url),
             doing: "status",
             how: format!("status {status}"),
             output,
@@ -78,12 +79,12 @@ async fn within(
 ) -> Result<(u16, Vec<u8>), DeviceError> {
     let answer = tokio::time::timeout(deadline, exchange(call, method, url)).await;
     let answer = answer.map_err(|_| DeviceError::TooLate {
-        device: url.to_owned(),
+        device: redact::text(url),
         doing,
         deadline,
     })?;
     answer.map_err(|error| DeviceError::Failed {
-        device: url.to_owned(),
+        device: redact::text(url),
         doing,
         how: format!("{error:#}"),
         output: String::new(),
