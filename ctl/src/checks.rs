@@ -4,9 +4,9 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::server::{Server, cause};
 use clap::ValueEnum;
+use pg_client::Client;
 use serde::Serialize;
 use std::process::ExitCode;
-use tokio_postgres::Client;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
@@ -107,13 +107,13 @@ impl Report {
         };
         let own = || database.map(str::to_owned);
         for check in checks.iter().filter(|check| check.scope == scope) {
-            match client.query(check.sql, &[]).await {
+            match client.rows(check.sql).await {
                 Ok(rows) => self.findings.extend(rows.iter().map(|row| Finding {
                     id: check.id,
                     severity: check.severity,
                     database: own(),
-                    evidence: row.get(0),
-                    mend: row.get(1),
+                    evidence: row[0].clone().unwrap_or_default(),
+                    mend: row[1].clone().unwrap_or_default(),
                 })),
                 Err(error) => self.unanswered.push(Unanswered {
                     id: check.id,
@@ -210,9 +210,9 @@ async fn look(args: &Common, checks: &[Check]) -> Result<Report, Failure> {
     let client = server.connect(None).await?;
     let mut report = Report::default();
     report.ask(&client, None, checks).await;
-    let names = client.query(DATABASES, &[]).await;
+    let names = client.rows(DATABASES).await;
     let names = names.map_err(|error| Failure::refused("no-databases", cause(&error)))?;
-    for name in names.iter().map(|row| row.get::<_, String>(0)) {
+    for name in names.into_iter().flatten().flatten() {
         match server.connect(Some(&name)).await {
             Ok(client) => report.ask(&client, Some(&name), checks).await,
             Err(failure) => report.unanswered.push(Unanswered {

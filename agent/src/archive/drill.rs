@@ -281,7 +281,7 @@ async fn hold(
     if !query.is_empty() {
         let server = Server::connect(&scratch, &(archive.sight)().drill_database).await?;
         evidence.query_rows = server
-            .rows(&query)
+            .user_rows(&query)
             .await
             .map_err(|error| format!("drill_sql: {error}"))?;
     }

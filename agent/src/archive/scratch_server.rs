@@ -1,13 +1,13 @@
 //! What is said to a scratch server and what it asks: a session with it, and the WAL that it recovers with.
 
 use super::scratch::{PORT, Scratch};
+use pg_client::{Client, Rows, Target};
 use repository::{Error, RecoveryOrder, Repository, WalName};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 const POLL: Duration = Duration::from_millis(250);
 const ANSWER: Duration = Duration::from_secs(60);
@@ -98,50 +98,28 @@ async fn answer(
 }
 
 /// A session with the scratch server.
-pub(super) struct Server {
-    client: tokio_postgres::Client,
-    connection: tokio::task::JoinHandle<()>,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.connection.abort();
-    }
-}
+pub(super) struct Server(Client);
 
 impl Server {
     pub(super) async fn connect(scratch: &Scratch, database: &str) -> Result<Server, String> {
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host_path(scratch.sockets())
-            .port(PORT)
-            .user("postgres")
-            .dbname(database)
-            .connect_timeout(ANSWER);
-        let (client, connection) = config.connect(NoTls).await.map_err(|error| in_full(&error))?;
-        Ok(Server {
-            client,
-            connection: tokio::spawn(async move {
-                // It ends with the server.
-                let _ = connection.await;
-            }),
-        })
+        let target = Target::socket(scratch.sockets(), PORT, "postgres")
+            .with("dbname", database)
+            .with("connect_timeout", ANSWER.as_secs().to_string())
+            .with_user_search_path();
+        let connection = target.connect().await.map_err(|error| error.last.to_string())?;
+        Client::new(connection)
+            .await
+            .map(Server)
+            .map_err(|error| error.to_string())
     }
 
     pub(super) async fn rows(&self, query: &str) -> Result<Vec<String>, String> {
-        let messages = self
-            .client
-            .simple_query(query)
-            .await
-            .map_err(|error| in_full(&error))?;
-        let rows = messages.into_iter().filter_map(|message| match message {
-            SimpleQueryMessage::Row(row) => {
-                let columns = (0..row.len()).map(|column| row.get(column).unwrap_or("NULL"));
-                Some(columns.collect::<Vec<_>>().join(" | "))
-            }
-            _ => None,
-        });
-        Ok(rows.collect())
+        lines(self.0.rows(query).await)
+    }
+
+    /// Runs the user's SQL with the `search_path` of the database.
+    pub(super) async fn user_rows(&self, query: &str) -> Result<Vec<String>, String> {
+        lines(self.0.rows_with_user_path(query).await)
     }
 
     pub(super) async fn value(&self, query: &str) -> Result<String, String> {
@@ -151,6 +129,15 @@ impl Server {
             .next()
             .ok_or_else(|| format!("query returned no rows: {query}"))
     }
+}
+
+fn lines(result: Result<Rows, tokio_postgres::Error>) -> Result<Vec<String>, String> {
+    let rows = result.map_err(|error| in_full(&error))?;
+    let lines = rows.iter().map(|row| {
+        let columns = row.iter().map(|column| column.as_deref().unwrap_or("NULL"));
+        columns.collect::<Vec<_>>().join(" | ")
+    });
+    Ok(lines.collect())
 }
 
 /// With what the server said, which the library keeps apart.

@@ -14,6 +14,7 @@ mod keys;
 mod model;
 mod nearest;
 mod neighbours;
+mod pooler;
 mod problem;
 mod reader;
 mod reference;

@@ -40,7 +40,7 @@ pub struct NodeConfig {
     /// `[address]`: those that follow the primary.
     pub addresses: Option<Addresses>,
     /// `[poolers]`: the admin consoles of PgBouncer.
-    pub poolers: Vec<tokio_postgres::Config>,
+    pub poolers: Vec<pg_client::Target>,
     /// `[log]`
     pub log: Log,
 }

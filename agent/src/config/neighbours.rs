@@ -5,11 +5,10 @@ use super::nearest;
 use super::reader::{Reader, scalar};
 use crate::neighbours::{Addresses, IpNet, Moment};
 use ::config::{Value, ValueKind};
+use pg_client::Target;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio_postgres::Config;
-use tokio_postgres::config::Host;
 
 const HOOKS: &str = "hooks.run";
 const POOLERS: &str = "poolers.pgbouncer";
@@ -125,27 +124,14 @@ pub(super) fn addresses(reader: &mut Reader) -> Option<Addresses> {
     }
 }
 
-pub(super) fn poolers(reader: &mut Reader) -> Vec<Config> {
+pub(super) fn poolers(reader: &mut Reader) -> Vec<Target> {
     let mut consoles = Vec::new();
     for (index, entry) in reader.list(POOLERS).iter().enumerate() {
         let fields = BTreeMap::from([("entry".to_owned(), entry.clone())]);
         let given = text(&fields, "entry").ok().flatten().unwrap_or_default();
-        match given.parse::<Config>() {
-            Ok(mut console) if !console.get_hosts().is_empty() => {
-                if console.get_dbname().is_none() {
-                    console.dbname("pgbouncer");
-                }
-                consoles.push(console);
-            }
-            // What was given may hold a password.
-            _ => reader.problem(
-                POOLERS,
-                format!(
-                    "entry {} must be a connection string with a host, such as \"host=10.0.0.5 \
-                     port=6432 user=pgctl\"",
-                    index + 1
-                ),
-            ),
+        match super::pooler::parse(&given) {
+            Ok(console) => consoles.push(console),
+            Err(error) => reader.problem(POOLERS, format!("entry {} {error}", index + 1)),
         }
     }
     consoles
@@ -178,19 +164,12 @@ pub(super) fn shown_hooks(hooks: &[Hook]) -> toml::Value {
 }
 
 /// Without their passwords.
-pub(super) fn shown_poolers(consoles: &[Config]) -> toml::Value {
+pub(super) fn shown_poolers(consoles: &[Target]) -> toml::Value {
     let entries = consoles.iter().map(|console| {
-        let hosts = console.get_hosts().iter().map(|host| match host {
-            Host::Tcp(name) => name.clone(),
-            Host::Unix(path) => path.display().to_string(),
-        });
-        let mut text = format!("host={}", hosts.collect::<Vec<_>>().join(","));
-        let port = console.get_ports().first();
-        text.extend(port.map(|port| format!(" port={port}")));
-        for (key, value) in [("user", console.get_user()), ("dbname", console.get_dbname())] {
-            text.extend(value.map(|value| format!(" {key}={value}")));
-        }
-        toml::Value::String(text)
+        let pairs = ["host", "port", "user", "dbname"]
+            .into_iter()
+            .filter_map(|name| Some(format!("{name}={}", pg_quote::conninfo_value(console.get(name)?))));
+        toml::Value::String(pairs.collect::<Vec<_>>().join(" "))
     });
     toml::Value::Array(entries.collect())
 }
@@ -216,7 +195,7 @@ mod tests {
         let hook = &loaded.config.hooks[0];
         assert_eq!(hook.on, [Moment::Promotion, Moment::Demotion]);
         assert_eq!((hook.arguments.len(), hook.tries, hook.wait), (1, 3, false));
-        assert_eq!(loaded.config.poolers[0].get_dbname(), Some("pgbouncer"));
+        assert_eq!(loaded.config.poolers[0].get("dbname"), Some("pgbouncer"));
         let dump = loaded.dump();
         assert!(!dump.contains("hunter2") && dump.contains("port=6432"), "{dump}");
         assert!(!format!("{:?}", loaded.config).contains("hunter2"));

@@ -8,11 +8,10 @@ use crate::ports::Consensus;
 use agent_core::cluster::ClusterState;
 use agent_core::ids::Epoch;
 use futures::future::join_all;
+use pg_client::{Error, Target};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio_postgres::config::Host;
-use tokio_postgres::{Config, NoTls};
 
 /// How long transactions may take to end. Then the primary stays who it is.
 const PAUSED_WITHIN: Duration = Duration::from_secs(5);
@@ -25,7 +24,7 @@ const ROUTED: Duration = Duration::from_millis(400);
 const ATTEMPTS: u32 = 300;
 
 /// One that is paused already waits for the end of the last change of primary, and is about to go on.
-async fn pause(console: &Config) -> Result<(), String> {
+async fn pause(console: &Target) -> Result<(), String> {
     let begun = Instant::now();
     loop {
         match ask(console, "PAUSE", PAUSED_WITHIN).await {
@@ -39,14 +38,14 @@ async fn pause(console: &Config) -> Result<(), String> {
 
 /// The poolers' admin consoles.
 pub struct Poolers {
-    consoles: Vec<Config>,
+    consoles: Vec<Target>,
     /// When this agent has paused them.
     paused: Mutex<Option<Instant>>,
 }
 
 impl Poolers {
     #[must_use]
-    pub fn new(consoles: Vec<Config>) -> Poolers {
+    pub fn new(consoles: Vec<Target>) -> Poolers {
         Poolers {
             consoles,
             paused: Mutex::default(),
@@ -142,30 +141,22 @@ fn serves(state: &ClusterState) -> Option<Epoch> {
     serves.then_some(promoted.epoch)
 }
 
-async fn ask(console: &Config, order: &str, within: Duration) -> Result<(), String> {
-    let hosts = console.get_hosts().iter().map(|host| match host {
-        Host::Tcp(name) => name.clone(),
-        Host::Unix(directory) => directory.display().to_string(),
-    });
-    let mut place = format!("PgBouncer at {}", hosts.collect::<Vec<_>>().join(","));
-    let ports: Vec<String> = console.get_ports().iter().map(ToString::to_string).collect();
-    if !ports.is_empty() {
-        place = format!("{place} port {}", ports.join(","));
-    }
-    let work = async {
-        let (client, connection) = console.connect(NoTls).await?;
-        let speaking = tokio::spawn(connection);
-        let answer = client.simple_query(order).await;
-        drop(client);
-        // Its errors are those of the answer.
-        let _ = speaking.await;
+async fn ask(console: &Target, order: &str, within: Duration) -> Result<(), String> {
+    let option = |name: &str| console.get(name).unwrap_or_default();
+    let place = format!("PgBouncer at {} port {}", option("host"), option("port"));
+    let work = Box::pin(async {
+        let mut connection = console.connect().await.map_err(|error| error.last)?;
+        let answer = connection.command(order).await;
+        connection.close().await;
         answer.map(drop)
-    };
+    });
     match tokio::time::timeout(within, work).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => {
-            let said = error.as_db_error().map(|error| error.message().to_owned());
-            let cause = said.unwrap_or_else(|| error.to_string());
+            let cause = match error {
+                Error::Server(error) => error.message,
+                other => other.to_string(),
+            };
             let hint = match cause.as_str() {
                 "not allowed" | "admin access needed" => "; add the user to admin_users in pgbouncer.ini",
                 _ => "",

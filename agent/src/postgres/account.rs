@@ -17,7 +17,7 @@ pub struct Account {
     /// Not applied by [`Account::command`]: temporary servers must not get the archive's credentials.
     pub environment: Environment,
     groups: Vec<Gid>,
-    home: PathBuf,
+    pub home: PathBuf,
 }
 
 impl Account {

@@ -75,10 +75,9 @@ impl Instance {
         if self.major() < STREAMED_SINCE {
             return self.copy_by_program(max_rate_kb, session);
         }
-        let socket = format!(".s.PGSQL.{}", self.config().port);
+        let config = self.config();
         let wanted = Wanted {
-            socket: self.config().socket_dir.join(socket),
-            user: self.config().superuser.clone(),
+            target: pg_client::Target::socket(&config.socket_dir, config.port, &config.superuser),
             max_rate_kb,
             since,
         };

@@ -4,16 +4,13 @@
 use super::merged_archive::Merger;
 use crate::ports::ArchiveStream;
 use futures::future::BoxFuture;
-use std::path::{Path, PathBuf};
+use pg_client::{Stream, Target};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Protocol 3.0.
-const PROTOCOL: i32 = 196_608;
 /// Pieces that wait between the server and whoever reads.
 const AHEAD: usize = 4;
 /// Bytes of a message; the server's own are 64 KiB at most here.
@@ -25,9 +22,8 @@ const UPLOAD: usize = 64 << 10;
 
 /// What is asked for.
 pub struct Wanted {
-    /// The server's socket.
-    pub socket: PathBuf,
-    pub user: String,
+    /// The local server, over its socket.
+    pub target: Target,
     pub max_rate_kb: Option<u32>,
     /// The manifest of the backup that this one is to be an increment of.
     pub since: Option<Vec<u8>>,
@@ -94,7 +90,7 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
 }
 
 async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<(), String> {
-    let mut server = Server::connect(&wanted.socket, &wanted.user).await?;
+    let mut server = Server::connect(wanted.target.clone()).await?;
     if let Some(manifest) = &wanted.since {
         server.upload_manifest(manifest).await?;
     }
@@ -182,55 +178,24 @@ fn archive_of(names: &[u8]) -> Result<Option<u32>, String> {
 
 /// A replication connection over the server's own socket.
 struct Server {
-    stream: BufReader<UnixStream>,
+    stream: BufReader<Box<dyn Stream>>,
     /// Of the message that came last.
     body: Vec<u8>,
 }
 
 impl Server {
-    async fn connect(socket: &Path, user: &str) -> Result<Server, String> {
-        let failed =
-            |error: std::io::Error| format!("could not connect to socket \"{}\": {error}", socket.display());
-        let connecting = async {
-            let stream = UnixStream::connect(socket).await.map_err(failed)?;
-            let mut server = Server {
-                stream: BufReader::with_capacity(PIECE, stream),
-                body: Vec::new(),
-            };
-            let mut startup = PROTOCOL.to_be_bytes().to_vec();
-            for text in [
-                "user",
-                user,
-                "replication",
-                "true",
-                "application_name",
-                "pgctl-backup",
-                "",
-            ] {
-                startup.extend_from_slice(text.as_bytes());
-                startup.push(0);
-            }
-            server.send(None, &startup).await?;
-            loop {
-                match server.next().await? {
-                    b'R' if server.body == [0; 4] => {}
-                    b'R' => {
-                        return Err(
-                            "the server requires a password from the agent on its Unix-domain socket; \
-                             check pg_hba.conf"
-                                .to_owned(),
-                        );
-                    }
-                    b'Z' => return Ok(server),
-                    // A key to cancel with, and older minor versions.
-                    b'K' | b'v' => {}
-                    other => return Err(unknown(other)),
-                }
-            }
-        };
-        tokio::time::timeout(CONNECT_WITHIN, connecting)
+    async fn connect(target: Target) -> Result<Server, String> {
+        let target = target
+            .with("replication", "true")
+            .with("application_name", "pgctl-backup");
+        let connection = tokio::time::timeout(CONNECT_WITHIN, target.connect())
             .await
-            .unwrap_or_else(|_| Err(format!("connection to socket \"{}\" timed out", socket.display())))
+            .map_err(|_| "connection to the server's socket timed out".to_owned())?
+            .map_err(|error| format!("could not connect to socket {error}"))?;
+        Ok(Server {
+            stream: BufReader::with_capacity(PIECE, connection.into_stream()),
+            body: Vec::new(),
+        })
     }
 
     async fn upload_manifest(&mut self, manifest: &[u8]) -> Result<(), String> {
@@ -239,9 +204,9 @@ impl Server {
             match self.next().await? {
                 b'G' => {
                     for piece in manifest.chunks(UPLOAD) {
-                        self.send(Some(b'd'), piece).await?;
+                        self.send(b'd', piece).await?;
                     }
-                    self.send(Some(b'c'), &[]).await?;
+                    self.send(b'c', &[]).await?;
                 }
                 b'C' => {}
                 b'Z' => return Ok(()),
@@ -251,12 +216,12 @@ impl Server {
     }
 
     async fn query(&mut self, text: &str) -> Result<(), String> {
-        self.send(Some(b'Q'), &[text.as_bytes(), &[0]].concat()).await
+        self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await
     }
 
-    async fn send(&mut self, kind: Option<u8>, body: &[u8]) -> Result<(), String> {
+    async fn send(&mut self, kind: u8, body: &[u8]) -> Result<(), String> {
         let length = i32::try_from(body.len() + 4).map_err(|_| "a message is too long".to_owned())?;
-        let mut message: Vec<u8> = kind.into_iter().collect();
+        let mut message = vec![kind];
         message.extend_from_slice(&length.to_be_bytes());
         message.extend_from_slice(body);
         let sent = self.stream.get_mut().write_all(&message).await;
@@ -342,8 +307,7 @@ mod tests {
     #[test]
     fn the_order_says_what_is_wanted() {
         let mut wanted = Wanted {
-            socket: PathBuf::new(),
-            user: String::new(),
+            target: Target::socket("/nowhere", 5432, "postgres"),
             max_rate_kb: None,
             since: None,
         };

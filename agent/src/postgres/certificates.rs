@@ -3,14 +3,12 @@
 //! They lie beside the data directory: a copy, a rewind or a backup of that takes no key along.
 
 use super::owned_settings::Owned;
-use super::session::Session;
 use super::{Credentials, Instance, InstanceConfig, PgError, durable_file};
 use agent_core::view::Upstream;
 use pg_client::tls::Tls;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 use trust::ServerCertificate;
 
 const FOLDER: &str = ".tls";
@@ -126,20 +124,6 @@ impl Instance {
     /// By what another server is examined that has to show who it is; `None` where this agent has no secret yet.
     pub(super) fn tls_to(&self, server: &Upstream) -> Option<Tls> {
         self.known().filter(|_| server.certified).map(|known| known.tls)
-    }
-
-    /// A session with another node's server.
-    pub(super) async fn session_with(
-        &self,
-        server: &Upstream,
-        config: &tokio_postgres::Config,
-        deadline: Duration,
-    ) -> Result<Session, PgError> {
-        let to = format!("{}:{}", server.host, server.port);
-        match self.tls_to(server) {
-            Some(tls) => Session::open_encrypted(config, tls, to, deadline).await,
-            None => Session::open(config, to, deadline).await,
-        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::pg_upgrade::Successor;
 use super::program::Program;
+use super::session::{Session, TEMPLATE};
 use super::slots::UPGRADE_SLOTS;
 use super::{Instance, PgError, durable_file};
 use agent_core::pg::{Lsn, telling_lines};
@@ -71,20 +72,12 @@ impl Instance {
         let start = control("start").arg("--no-wait").arg("--log").arg(&log);
         self.run(start, |_| false).await?;
         let begun = Instant::now();
+        let target = pg_client::Target::socket(&copy, port, &config.superuser).with("dbname", TEMPLATE);
+        let (doing, sql) = ("check the recovery of the copy", "SELECT pg_is_in_recovery()");
         loop {
-            let ask = Program::new("psql")
-                .arg("--no-psqlrc")
-                .arg("--tuples-only")
-                .arg("--no-align")
-                .arg(format!("--host={}", copy.display()))
-                .arg(format!("--port={port}"))
-                .arg(format!("--username={}", config.superuser))
-                .arg("--dbname=template1")
-                .arg("--command=SELECT pg_is_in_recovery()");
-            if self
-                .run(ask, |_| false)
-                .await
-                .is_ok_and(|said| said.trim() == "f")
+            if let Ok(session) = Session::open(&target, "the copy".to_owned(), STARTS_WITHIN).await
+                && let Ok(Some(in_recovery)) = session.text(doing, sql, STARTS_WITHIN).await
+                && in_recovery == "f"
             {
                 break;
             }

@@ -59,13 +59,13 @@ impl Instance {
 
     async fn ask_upstream(&self, question: &Question) -> Result<Answer, Answer> {
         let credentials = self.credentials();
-        let Upstream { host, port, .. } = &question.upstream;
-        let tls = self.tls_to(&question.upstream);
-        let login = (
-            credentials.replication_user.as_str(),
-            credentials.replication_password.as_str(),
-        );
-        let mut upstream = Walsender::connect(host, *port, tls.as_ref(), login)
+        let target = self
+            .upstream_target(&question.upstream, &credentials.replication_user)
+            .await
+            .map_err(|error| Answer::Unreachable {
+                why: error.to_string(),
+            })?;
+        let mut upstream = Walsender::connect(target, &credentials.replication_password)
             .await
             .map_err(refused)?;
         let told = upstream.row("IDENTIFY_SYSTEM").await.map_err(refused)?;

@@ -103,6 +103,7 @@ mod promote;
 mod pulse;
 mod refused;
 mod reload;
+mod remote_target;
 mod replay;
 mod restored;
 mod rewind;

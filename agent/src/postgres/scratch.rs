@@ -180,7 +180,7 @@ impl Scratch {
     async fn ready(&self) -> Result<(), String> {
         let begun = Instant::now();
         loop {
-            match self.connect(SUPERUSER, &[]).await {
+            match self.connect(SqlRole::Agent, &[]).await {
                 Ok(_) => return Ok(()),
                 Err(error) if begun.elapsed() > READY_WITHIN => {
                     return Err(format!("could not start the scratch server: {error}"));
@@ -190,17 +190,19 @@ impl Scratch {
         }
     }
 
-    async fn connect(&self, role: &str, settings: &[&str]) -> Result<Session, SqlError> {
-        let options: Vec<String> = settings.iter().map(|setting| format!("-c {setting}")).collect();
-        let mut libpq = tokio_postgres::Config::new();
-        libpq
-            .host_path(&self.socket_dir)
-            .port(PORT)
-            .user(role)
-            .dbname("postgres")
-            .options(options.join(" "));
+    async fn connect(&self, role: SqlRole, settings: &[&str]) -> Result<Session, SqlError> {
+        let user = match (role, &self.rollout_role) {
+            (SqlRole::Rollout, Some(user)) => user.as_str(),
+            _ => SUPERUSER,
+        };
+        let mut target = pg_client::Target::socket(&self.socket_dir, PORT, user)
+            .with("dbname", "postgres")
+            .with_settings(settings);
+        if role == SqlRole::Rollout {
+            target = target.with_user_search_path();
+        }
         let to = format!("the scratch server {}", self.process.0.id());
-        Session::open(&libpq, to, CONNECT_WITHIN)
+        Session::open(&target, to, CONNECT_WITHIN)
             .await
             .map_err(|error| not_opened(&error))
     }
@@ -213,10 +215,6 @@ impl ScratchServer for Scratch {
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
         Box::pin(async move {
-            let role = match (role, &self.rollout_role) {
-                (SqlRole::Rollout, Some(role)) => role,
-                _ => SUPERUSER,
-            };
             let session = self.connect(role, settings).await?;
             Ok(Box::new(session) as Box<dyn SqlSession>)
         })

@@ -1,17 +1,15 @@
 //! SQL sessions whose every step has a deadline on our side: a hung server must cost an answer, never the agent.
 
 use super::{Instance, PgError};
-use pg_client::tls::Tls;
+use pg_client::{Target, text_rows};
 use std::future::Future;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
-use tokio_postgres::config::SslMode;
 use tokio_postgres::error::{DbError, SqlState};
-use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, SimpleQueryMessage, Socket, Statement};
+use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 
 const APPLICATION: &str = "pgctl-agent";
 /// The database that the agents keep their few objects in, unless it was renamed.
@@ -40,49 +38,40 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Connects with `config` within `deadline`.
+    /// Connects to `target` within `deadline`.
     ///
     /// # Errors
     /// [`PgError::NotReady`] while the server starts or stops, [`PgError::Deadline`] where nobody answers,
     /// [`PgError::Connect`] otherwise.
-    pub async fn open(config: &Config, to: String, deadline: Duration) -> Result<Session, PgError> {
-        Session::begin(config, NoTls, to, deadline).await
+    pub async fn open(target: &Target, to: String, deadline: Duration) -> Result<Session, PgError> {
+        Session::open_classifying(target, to, deadline, false).await
     }
 
-    /// The same with a server that has to show who it is.
-    ///
-    /// # Errors
-    /// Also [`PgError::Connect`] where it is another.
-    pub async fn open_encrypted(
-        config: &Config,
-        tls: Tls,
+    /// With `tls_error_is_answer`, a failed TLS negotiation counts as a login that the server rejected.
+    pub(super) async fn open_classifying(
+        target: &Target,
         to: String,
         deadline: Duration,
+        tls_error_is_answer: bool,
     ) -> Result<Session, PgError> {
-        let mut config = config.clone();
-        config.ssl_mode(SslMode::Require);
-        Session::begin(&config, tls, to, deadline).await
-    }
-
-    async fn begin<T>(config: &Config, tls: T, to: String, deadline: Duration) -> Result<Session, PgError>
-    where
-        T: MakeTlsConnect<Socket>,
-        T::Stream: Send + 'static,
-    {
-        let connecting = tokio::time::timeout(deadline, config.connect(tls)).await;
-        let (client, mut connection) = match connecting {
+        let connecting = Box::pin(async {
+            let connection = target.connect().await.map_err(|error| error.last)?;
+            connection.into_driver().await
+        });
+        let (client, mut connection) = match tokio::time::timeout(deadline, connecting).await {
             Ok(Ok(pair)) => pair,
-            Ok(Err(error)) if error.code() == Some(&SqlState::CANNOT_CONNECT_NOW) => {
+            Ok(Err(error)) if error.is_not_ready() => {
                 return Err(PgError::NotReady {
                     to,
-                    why: said(&error),
+                    why: error.to_string(),
                 });
             }
             Ok(Err(error)) => {
                 return Err(PgError::Connect {
                     to,
-                    why: said(&error),
-                    answered: error.as_db_error().is_some(),
+                    why: error.to_string(),
+                    answered: error.sqlstate().is_some()
+                        || (tls_error_is_answer && matches!(error, pg_client::Error::Tls(_))),
                 });
             }
             Err(_) => {
@@ -221,18 +210,6 @@ impl Session {
             }),
         }
     }
-}
-
-fn text_rows(messages: Vec<SimpleQueryMessage>) -> Vec<Vec<Option<String>>> {
-    let rows = messages.into_iter().filter_map(|message| match message {
-        SimpleQueryMessage::Row(row) => Some(
-            (0..row.len())
-                .map(|column| row.get(column).map(str::to_owned))
-                .collect(),
-        ),
-        _ => None,
-    });
-    rows.collect()
 }
 
 /// What an error says, with the detail and the hint that the server gave.
@@ -419,18 +396,12 @@ impl Instance {
         deadline: Duration,
     ) -> Result<Session, PgError> {
         let config = self.config();
-        let options: Vec<String> = settings
-            .iter()
-            .map(|setting| format!("-c {}", setting.replace('\\', "\\\\").replace(' ', "\\ ")))
-            .collect();
-        let mut libpq = Config::new();
-        libpq
-            .host_path(&config.socket_dir)
-            .port(config.port)
-            .user(role)
-            .dbname(database)
-            .application_name(application)
-            .options(options.join(" "));
+        // Rollouts keep the path of their role. All other callers pin it in `settings`.
+        let target = Target::socket(&config.socket_dir, config.port, role)
+            .with("dbname", database)
+            .with("application_name", application)
+            .with_user_search_path()
+            .with_settings(settings);
         let to = config
             .socket_dir
             .join(format!(".s.PGSQL.{}", config.port))
@@ -452,7 +423,7 @@ impl Instance {
             let permit = permits.acquire_owned().await;
             tokio::spawn(async move {
                 let _permit = permit;
-                Session::open(&libpq, to, NO_TIMEOUT).await
+                Session::open(&target, to, NO_TIMEOUT).await
             })
             .await
         };

@@ -111,7 +111,8 @@ impl Instance {
         let credentials = self.credentials();
         let (user, password) = (&credentials.replication_user, &credentials.replication_password);
         let told = async {
-            let server = Walsender::connect(host, config.port, None, (user, password)).await?;
+            let target = pg_client::Target::tcp(host, config.port, user);
+            let server = Walsender::connect(target, password).await?;
             server.needs_no_rows(slot, at).await
         };
         told.await.map_err(|refusal| PgError::Sql {

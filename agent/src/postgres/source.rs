@@ -117,16 +117,15 @@ impl Instance {
 
     pub(super) async fn open_source(&self, from: &Upstream) -> Result<Session, PgError> {
         let credentials = self.credentials();
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host(&from.host)
-            .port(from.port)
-            .user(&credentials.rewind_user)
-            .password(&credentials.rewind_password)
-            .dbname(self.database())
-            .application_name("pgctl-agent")
-            .options("-c search_path=pg_catalog");
-        self.session_with(from, &config, SQL_WITHIN).await
+        let target = self
+            .upstream_target(from, &credentials.rewind_user)
+            .await?
+            .with("password", &credentials.rewind_password)
+            .with("dbname", self.database())
+            .with("application_name", "pgctl-agent");
+        let to = format!("{}:{}", from.host, from.port);
+        // A source cluster can use a key type that only OpenSSL supports. pg_basebackup then verifies the server.
+        Session::open_classifying(&target, to, SQL_WITHIN, from.outside).await
     }
 
     async fn check_system(&self, session: &Session, from: &Upstream, ours: SystemId) -> Result<(), PgError> {

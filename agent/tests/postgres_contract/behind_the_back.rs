@@ -101,6 +101,7 @@ fn what_the_server_refuses_keeps_nothing_else_from_taking_effect() {
 }
 
 #[test]
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 fn settings_of_roles_and_databases_do_not_reach_the_agent() {
     on_each_version(|bench| async move {
         let node = bench.primary("n1", 2).await;

@@ -2,13 +2,13 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::server::{Server, cause};
+use crate::server::{Server, cause, is_true};
 use crate::wall_time::lasting;
 use clap::ValueEnum;
+use pg_client::Client;
 use pg_quote::identifier as name;
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use tokio_postgres::Client;
 
 /// Vacuum or analyze the tables that need it most, one at a time
 ///
@@ -98,10 +98,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let mut done = 0;
     for database in databases.iter().map(|row| &row[0]) {
         let client = server.connect(Some(database)).await?;
-        client
-            .batch_execute(GENTLY)
-            .await
-            .map_err(|error| gone(done, &error))?;
+        client.rows(GENTLY).await.map_err(|error| gone(done, &error))?;
         for table in texts(&client, tables).await? {
             if args.lasts.is_some_and(|lasts| begun.elapsed() >= lasts) {
                 eprintln!("time limit reached; run the command again to continue");
@@ -110,9 +107,10 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             let quoted = format!("{}.{}", name(&table[0]), name(&table[1]));
             until_standbys_are_near(&client, done).await?;
             let started = Instant::now();
-            let outcome = client.batch_execute(&format!("{verb} {quoted}")).await;
+            // Index expressions can depend on the path. They run as the owner of the table.
+            let outcome = client.rows_with_user_path(&format!("{verb} {quoted}")).await;
             let problem = match outcome {
-                Ok(()) => String::new(),
+                Ok(_) => String::new(),
                 Err(error) if client.is_closed() || error.as_db_error().is_none() => {
                     return Err(gone(done, &error));
                 }
@@ -164,17 +162,19 @@ async fn until_standbys_are_near(client: &Client, done: usize) -> Result<(), Fai
 }
 
 async fn ask(client: &Client, sql: &str) -> Result<bool, Failure> {
-    let row = client.query_one(sql, &[]).await;
-    row.map(|row| row.get(0))
+    client
+        .rows(sql)
+        .await
+        .map(is_true)
         .map_err(|error| Failure::refused("no-answer", cause(&error)))
 }
 
 async fn texts(client: &Client, sql: &str) -> Result<Vec<Vec<String>>, Failure> {
-    let rows = client.query(sql, &[]).await;
+    let rows = client.rows(sql).await;
     let rows = rows.map_err(|error| Failure::refused("no-answer", cause(&error)))?;
     let rows = rows
-        .iter()
-        .map(|row| (0..row.len()).map(|at| row.get(at)).collect());
+        .into_iter()
+        .map(|row| row.into_iter().map(Option::unwrap_or_default).collect());
     Ok(rows.collect())
 }
 

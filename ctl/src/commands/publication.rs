@@ -2,8 +2,9 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
-use crate::server::{Server, rows};
+use crate::server::{Server, rows, rows_with_user_path};
 use clap::Subcommand;
+use pg_client::Client;
 use pg_quote::{identifier as name, literal};
 use serde::Serialize;
 
@@ -113,7 +114,8 @@ impl Create {
             });
         }
         if !self.inserts_only {
-            let without = rows(&client, &format!("{WITHOUT_IDENTITY} {}", self.only())).await?;
+            let only = self.only(&client).await?;
+            let without = rows(&client, &format!("{WITHOUT_IDENTITY} {only}")).await?;
             let without: Vec<String> = without.into_iter().flatten().flatten().collect();
             if !without.is_empty() {
                 return Err(Failure::Refused {
@@ -130,24 +132,31 @@ impl Create {
             }
         }
         let sql = self.sql();
-        rows(&client, &sql).await?;
+        rows_with_user_path(&client, &sql).await?;
         output::line(format!("publication \"{}\" created", self.name))
     }
 
     /// What narrows the question down to the tables that are meant.
-    fn only(&self) -> String {
+    async fn only(&self, client: &Client) -> Result<String, Failure> {
         if !self.tables.is_empty() {
-            let tables = self
+            // Table names are resolved with the user's path, as in CREATE PUBLICATION.
+            let casts: Vec<String> = self
                 .tables
                 .iter()
-                .map(|table| format!("{}::regclass", literal(table)));
-            return format!("AND c.oid IN ({})", tables.collect::<Vec<_>>().join(", "));
+                .map(|table| format!("({}::pg_catalog.regclass::pg_catalog.oid)", literal(table)))
+                .collect();
+            let oids = rows_with_user_path(client, &format!("VALUES {}", casts.join(", "))).await?;
+            let oids: Vec<String> = oids.iter().flatten().flatten().map(|oid| literal(oid)).collect();
+            return Ok(format!("AND c.oid IN ({})", oids.join(", ")));
         }
         if !self.schemas.is_empty() {
             let schemas = self.schemas.iter().map(|schema| literal(schema));
-            return format!("AND n.nspname IN ({})", schemas.collect::<Vec<_>>().join(", "));
+            return Ok(format!(
+                "AND n.nspname IN ({})",
+                schemas.collect::<Vec<_>>().join(", ")
+            ));
         }
-        String::new()
+        Ok(String::new())
     }
 
     fn sql(&self) -> String {

@@ -4,11 +4,11 @@ mod wanted;
 
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
-use crate::server::{Server, cause};
+use crate::server::{Server, cause, is_true};
 use clap::Subcommand;
+use pg_client::Client;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use tokio_postgres::Client;
 use wanted::{Rule, Wanted};
 
 /// Manage least-privilege database roles for applications and users
@@ -128,13 +128,15 @@ async fn go_through(server: &Server, wanted: &Wanted, keep: bool) -> Result<Vec<
 }
 
 async fn holds(client: &Client, rule: &Rule) -> Result<bool, Failure> {
-    let row = client.query_one(&rule.holds, &[]).await;
-    let row = row.map_err(|error| failed(&rule.holds, &error))?;
-    Ok(row.get::<_, Option<bool>>(0).unwrap_or(false))
+    client
+        .rows(&rule.holds)
+        .await
+        .map(is_true)
+        .map_err(|error| failed(&rule.holds, &error))
 }
 
 async fn execute(client: &Client, statement: &str) -> Result<(), Failure> {
-    let done = client.batch_execute(statement).await;
+    let done = client.rows(statement).await.map(drop);
     done.map_err(|error| failed(statement, &error))
 }
 

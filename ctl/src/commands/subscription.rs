@@ -2,11 +2,11 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
-use crate::server::{Server, rows};
+use crate::server::{Server, rows, rows_with_user_path};
 use clap::Subcommand;
+use pg_client::Client;
 use pg_quote::{identifier as name, literal};
 use serde::Serialize;
-use tokio_postgres::Client;
 
 /// Manage logical replication subscriptions
 #[derive(Debug, clap::Args)]
@@ -156,7 +156,8 @@ impl Create {
             publications.join(", "),
             !self.no_copy
         );
-        rows(&client, &sql).await?;
+        // This statement cannot run in a transaction block.
+        rows_with_user_path(&client, &sql).await?;
         output::line(format!(
             "subscription \"{}\" created; \"pgctl subscription show\" shows its progress",
             self.name

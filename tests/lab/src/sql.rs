@@ -34,6 +34,7 @@ pub async fn query(server: SocketAddr, text: &str) -> Result<Vec<Vec<Option<Stri
 ///
 /// # Errors
 /// As for [`query()`].
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 pub async fn query_in(server: SocketAddr, database: &str, query: &str) -> Result<Vec<Vec<Option<String>>>> {
     let (client, connection) = timeout(CONNECT, config(server).dbname(database).connect(NoTls))
         .await

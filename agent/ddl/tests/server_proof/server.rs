@@ -108,6 +108,7 @@ impl Server {
         server
     }
 
+    #[allow(clippy::disallowed_methods, reason = "an independent client")]
     pub async fn connect(&self) -> Result<Client, tokio_postgres::Error> {
         let text = format!("host=127.0.0.1 port={} user=postgres dbname=postgres", self.port);
         let (client, connection) = tokio_postgres::connect(&text, NoTls).await?;

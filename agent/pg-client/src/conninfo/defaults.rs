@@ -54,6 +54,15 @@ impl Environment {
         }
     }
 
+    /// Only the name of this process's user: no variables and no home directory.
+    #[must_use]
+    pub fn isolated() -> Environment {
+        Environment {
+            user: Environment::of_this_process().user,
+            ..Environment::default()
+        }
+    }
+
     /// One that is made up.
     pub fn of(variables: impl IntoIterator<Item = (String, String)>, user: &str, home: &Path) -> Environment {
         Environment {

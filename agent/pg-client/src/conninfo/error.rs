@@ -69,6 +69,11 @@ pub enum ConninfoError {
     PositiveLogin(String),
     #[error("require_auth method \"{0}\" is specified more than once")]
     LoginTwice(String),
+    /// Valid in libpq.
+    #[error(
+        "connection option \"{0}\" is not supported with this value; remove the option or its PG* variable"
+    )]
+    Unsupported(&'static str),
 }
 
 impl ConninfoError {

@@ -58,7 +58,7 @@ impl Options {
     }
 
     /// Sets an option; the last one counts.
-    pub(crate) fn set(&mut self, name: &str, value: String) -> Result<(), ConninfoError> {
+    pub fn set(&mut self, name: &str, value: String) -> Result<(), ConninfoError> {
         // The name that `sslmode` had before 9.3.
         let (name, value) = match name {
             "requiressl" if value.starts_with('1') => ("sslmode", "require".to_owned()),

@@ -36,7 +36,7 @@ fn signature_algorithm(certificate: &[u8]) -> Option<&[u8]> {
 }
 
 /// The content of the first element, and what comes after it.
-fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     const LONG: u8 = 0x80;
     let (first, rest) = der.get(1..)?.split_first()?;
     let (length, rest) = match first & LONG {

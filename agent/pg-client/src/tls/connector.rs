@@ -1,17 +1,17 @@
-//! The client library's side of it.
+//! The TLS handshake.
 
 use crate::tls::verifier::Verifier;
-use crate::tls::{Demand, TlsError, binding};
+use crate::tls::{Demand, TlsError, binding, x509};
+use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, RootCertStore, SignatureScheme, SupportedProtocolVersion};
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect};
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client};
 use webpki::CertRevocationList;
 
@@ -22,7 +22,7 @@ const PROTOCOL: &[u8] = b"postgresql";
 #[derive(Clone)]
 pub struct Tls {
     config: Arc<ClientConfig>,
-    name: Option<String>,
+    own: Option<Arc<CertifiedKey>>,
 }
 
 /// What a client shows of itself.
@@ -38,6 +38,8 @@ pub(crate) struct Terms {
     pub versions: Vec<&'static SupportedProtocolVersion>,
     /// Whether the server is told, unencrypted, by which name it is meant.
     pub tells_name: bool,
+    /// Whether the common name can identify the host, as in libpq.
+    pub common_name: bool,
 }
 
 impl Terms {
@@ -49,6 +51,7 @@ impl Terms {
             own: None,
             versions: rustls::DEFAULT_VERSIONS.to_vec(),
             tells_name: true,
+            common_name: false,
         }
     }
 }
@@ -76,6 +79,7 @@ impl Tls {
         let provider = Arc::new(default_provider());
         let verifier = Verifier {
             demand: terms.demand,
+            common_name: terms.common_name,
             roots,
             store,
             revoked: terms.revoked,
@@ -86,25 +90,14 @@ impl Tls {
             .map_err(TlsError::from)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match terms.own {
-            Some((chain, key)) => builder.with_client_auth_cert(chain, key)?,
-            None => builder.with_no_client_auth(),
-        };
+        let mut config = builder.with_no_client_auth();
+        config.resumption = Resumption::disabled();
         config.alpn_protocols = vec![PROTOCOL.to_vec()];
         config.enable_sni = terms.tells_name;
         Ok(Tls {
             config: Arc::new(config),
-            name: None,
+            own: terms.own.map(certified_key).transpose()?,
         })
-    }
-
-    /// The same for a server that is known by another name than the one it is reached by.
-    #[must_use]
-    pub fn named(&self, name: &str) -> Tls {
-        Tls {
-            name: Some(name.to_owned()),
-            ..self.clone()
-        }
     }
 
     /// Begins TLS on a connection on which the server has agreed to it.
@@ -115,83 +108,67 @@ impl Tls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = self.name.as_deref().unwrap_or(host);
-        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        TlsConnector::from(Arc::clone(&self.config))
-            .connect(name, stream)
-            .await
+        Ok(self.handshake(host, stream).await?.0)
+    }
+
+    pub(crate) async fn handshake<S>(
+        &self,
+        host: &str,
+        stream: S,
+    ) -> io::Result<(client::TlsStream<S>, Handshake)>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let own = Arc::new(ClientCertificate {
+            key: self.own.clone(),
+            sent: AtomicBool::new(false),
+        });
+        let mut config = ClientConfig::clone(&self.config);
+        config.client_auth_cert_resolver = own.clone();
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let handshake = Handshake {
+            end_point: certificate.and_then(|certificate| binding::end_point(certificate)),
+            sent_certificate: own.sent.load(Ordering::SeqCst),
+        };
+        Ok((stream, handshake))
     }
 }
 
-impl<S> MakeTlsConnect<S> for Tls
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    type Stream = TlsStream<S>;
-    type TlsConnect = To;
-    type Error = io::Error;
-
-    fn make_tls_connect(&mut self, domain: &str) -> io::Result<To> {
-        Ok(To {
-            tls: self.clone(),
-            host: domain.to_owned(),
-        })
-    }
+/// The results of a handshake that authentication depends on. The default describes a connection without TLS.
+#[derive(Default)]
+pub(crate) struct Handshake {
+    /// The channel binding data.
+    pub end_point: Option<Vec<u8>>,
+    pub sent_certificate: bool,
 }
 
-/// One host that is being connected to.
-pub struct To {
-    tls: Tls,
-    host: String,
+fn certified_key((chain, key): Own) -> Result<Arc<CertifiedKey>, TlsError> {
+    // rustls parses the certificate to compare it with the key. The server gets the original.
+    let converted = chain.iter().map(|certificate| x509::as_version_3(certificate));
+    let checked = CertifiedKey::from_der(converted.collect(), key, &default_provider())?;
+    Ok(Arc::new(CertifiedKey::new(chain, checked.key)))
 }
 
-impl<S> TlsConnect<S> for To
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    type Stream = TlsStream<S>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<TlsStream<S>>> + Send>>;
-
-    fn connect(self, stream: S) -> Self::Future {
-        Box::pin(async move { self.tls.begin(&self.host, stream).await.map(TlsStream) })
-    }
+/// Records, for `sslcertmode=require`, whether one handshake used the client certificate.
+#[derive(Debug)]
+struct ClientCertificate {
+    key: Option<Arc<CertifiedKey>>,
+    sent: AtomicBool,
 }
 
-/// A connection to a server, encrypted.
-pub struct TlsStream<S>(client::TlsStream<S>);
-
-impl<S: AsyncRead + AsyncWrite + Unpin> tokio_postgres::tls::TlsStream for TlsStream<S> {
-    fn channel_binding(&self) -> ChannelBinding {
-        let (_, session) = self.0.get_ref();
-        let certificate = session.peer_certificates().and_then(<[_]>::first);
-        match certificate.and_then(|certificate| binding::end_point(certificate)) {
-            Some(hash) => ChannelBinding::tls_server_end_point(hash),
-            None => ChannelBinding::none(),
-        }
-    }
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buf)
-    }
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, buf)
+impl ResolvesClientCert for ClientCertificate {
+    fn resolve(&self, _issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        let usable = self
+            .key
+            .clone()
+            .filter(|own| own.key.choose_scheme(schemes).is_some());
+        self.sent.store(usable.is_some(), Ordering::SeqCst);
+        usable
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+    fn has_certs(&self) -> bool {
+        self.key.is_some()
     }
 }

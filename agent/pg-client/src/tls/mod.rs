@@ -6,8 +6,10 @@ mod options;
 #[cfg(test)]
 mod revoked_tests;
 mod verifier;
+mod x509;
 
-pub use connector::{Tls, TlsStream};
+pub(crate) use connector::Handshake;
+pub use connector::Tls;
 pub use options::{TlsError, TlsOptions};
 
 /// What is asked of a server's certificate.

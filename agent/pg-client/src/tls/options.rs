@@ -2,6 +2,7 @@
 
 use crate::tls::connector::{Own, Terms};
 use crate::tls::{Demand, Tls};
+use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -34,11 +35,12 @@ impl From<rustls::Error> for TlsError {
 }
 
 /// What a connection string says of TLS, under libpq's names; `None` where it says nothing.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct TlsOptions {
     pub sslrootcert: Option<String>,
     pub sslcert: Option<String>,
     pub sslkey: Option<String>,
+    pub sslpassword: Option<String>,
     pub sslcertmode: Option<String>,
     pub sslcrl: Option<String>,
     pub sslcrldir: Option<String>,
@@ -84,6 +86,7 @@ impl TlsOptions {
             own: self.own()?,
             versions: self.versions()?,
             tells_name: self.sslsni.as_deref() != Some("0"),
+            common_name: true,
             ..Terms::of(demand, authorities)
         };
         Tls::new(terms).map_err(|error| match (error, file) {
@@ -167,8 +170,9 @@ impl TlsOptions {
             return Ok(None);
         }
         let named = self.sslcert.as_ref().map(PathBuf::from);
-        let usual = || self.in_home("postgresql.crt").filter(|file| file.exists());
-        let Some(certificate) = named.or_else(usual) else {
+        let usual = || self.in_home("postgresql.crt");
+        // libpq continues without a certificate if the file does not exist, even if sslcert names it.
+        let Some(certificate) = named.or_else(usual).filter(|file| file.exists()) else {
             return Ok(None);
         };
         let key = self.sslkey.as_ref().map(PathBuf::from);
@@ -180,17 +184,34 @@ impl TlsOptions {
         };
         let chain = CertificateDer::pem_slice_iter(&read(&certificate)?).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| unusable(&certificate, error.to_string()))?;
-        let secret = PrivateKeyDer::from_pem_slice(&read(&key)?);
-        let secret = secret.map_err(|error| {
-            unusable(
-                &key,
-                format!(
-                    "could not read private key: {error}; the key must be in PEM format, without a password"
-                ),
-            )
-        })?;
+        let secret = private_key(&read(&key)?, self.sslpassword.as_deref());
+        let secret = secret.map_err(|why| unusable(&key, format!("could not read private key: {why}")))?;
         Ok(Some((chain, secret)))
     }
+}
+
+/// Decodes a key in PEM or DER format. An encrypted key must be PKCS #8 in PEM format.
+fn private_key(content: &[u8], password: Option<&str>) -> Result<PrivateKeyDer<'static>, &'static str> {
+    const BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
+    const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
+    const CONVERT: &str = "unsupported encryption; convert the key with \"openssl pkcs8 -topk8\"";
+    let text = String::from_utf8_lossy(content);
+    if text.contains("Proc-Type: 4,ENCRYPTED") {
+        return Err(CONVERT);
+    }
+    let Some((body, _)) = text.split_once(BEGIN).and_then(|(_, rest)| rest.split_once(END)) else {
+        return PrivateKeyDer::from_pem_slice(content)
+            .or_else(|_| PrivateKeyDer::try_from(content.to_vec()))
+            .map_err(|_| "the file contains no key in PEM or DER format");
+    };
+    let password = password.ok_or("the key is encrypted; specify sslpassword")?;
+    let pem = format!("{BEGIN}{body}{END}\n");
+    let (_, document) = SecretDocument::from_pem(&pem).map_err(|_| "invalid PEM data")?;
+    let encrypted = EncryptedPrivateKeyInfo::try_from(document.as_bytes()).map_err(|_| CONVERT)?;
+    let key = encrypted
+        .decrypt(password)
+        .map_err(|_| "sslpassword is wrong, or the encryption is not supported")?;
+    Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()))
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, TlsError> {

@@ -1,10 +1,11 @@
 //! Whether a server's certificate will do.
 
 use crate::tls::Demand;
+use crate::tls::x509::{OriginalSignature, as_version_3, may_constrain_names, names_host};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use std::sync::Arc;
@@ -13,6 +14,8 @@ use webpki::{CertRevocationList, EndEntityCert, ExpirationPolicy, RevocationOpti
 #[derive(Debug)]
 pub(crate) struct Verifier {
     pub demand: Demand,
+    /// Whether the common name can identify the host.
+    pub common_name: bool,
     /// The authorities' certificates, as they stand in the file.
     pub roots: Vec<CertificateDer<'static>>,
     pub store: RootCertStore,
@@ -27,6 +30,7 @@ impl Verifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
+        algorithms: &[&dyn SignatureVerificationAlgorithm],
     ) -> Result<(), Error> {
         let lists: Vec<&CertRevocationList<'_>> = self.revoked.iter().collect();
         let Ok(revocation) = RevocationOptionsBuilder::new(&lists) else {
@@ -36,7 +40,7 @@ impl Verifier {
         let certificate = EndEntityCert::try_from(end_entity);
         let looked = certificate.and_then(|certificate| {
             let looked = certificate.verify_for_usage(
-                self.provider.signature_verification_algorithms.all,
+                algorithms,
                 &self.store.roots,
                 intermediates,
                 now,
@@ -71,20 +75,47 @@ impl ServerCertVerifier for Verifier {
         if self.demand == Demand::Nothing {
             return Ok(ServerCertVerified::assertion());
         }
-        let certificate = ParsedCertificate::try_from(end_entity)?;
-        // A server that has signed its own certificate is known by that itself.
-        if !self.roots.iter().any(|root| root == end_entity) {
-            verify_server_cert_signed_by_trust_anchor(
-                &certificate,
-                &self.store,
-                intermediates,
-                now,
-                self.provider.signature_verification_algorithms.all,
-            )?;
-            self.is_not_revoked(end_entity, intermediates, now)?;
+        let converted = as_version_3(end_entity);
+        let certificate = ParsedCertificate::try_from(&converted)?;
+        let mut adapters = Vec::new();
+        for &algorithm in self.provider.signature_verification_algorithms.all {
+            adapters.push(OriginalSignature {
+                algorithm,
+                original: end_entity,
+                converted: &converted,
+            });
         }
-        if self.demand == Demand::Host {
-            verify_server_name(&certificate, server_name)?;
+        let algorithms: Vec<_> = adapters
+            .iter()
+            .map(|adapter| adapter as &dyn SignatureVerificationAlgorithm)
+            .collect();
+        let chain = verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &self.store,
+            intermediates,
+            now,
+            &algorithms,
+        );
+        // A certificate that is itself in the root file needs no chain, but it still expires. webpki checks that first.
+        let out_of_date = matches!(
+            chain,
+            Err(Error::InvalidCertificate(
+                CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }
+            ))
+        );
+        if out_of_date || !self.roots.iter().any(|root| root == end_entity) {
+            chain?;
+            self.is_not_revoked(&converted, intermediates, now, &algorithms)?;
+        }
+        if self.demand == Demand::Host
+            && let Err(mismatch) = verify_server_name(&certificate, server_name)
+        {
+            // webpki does not apply name constraints to the common name.
+            let constrained = self.roots.iter().any(|ca| may_constrain_names(ca))
+                || intermediates.iter().any(|ca| may_constrain_names(ca));
+            if constrained || !self.common_name || !names_host(&converted, &server_name.to_str()) {
+                return Err(mismatch);
+            }
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -96,7 +127,7 @@ impl ServerCertVerifier for Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, algorithms)
+        verify_tls12_signature(message, &as_version_3(certificate), signed, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -106,7 +137,7 @@ impl ServerCertVerifier for Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
+        verify_tls13_signature(message, &as_version_3(certificate), signed, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

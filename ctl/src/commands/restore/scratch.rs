@@ -133,13 +133,13 @@ impl Scratch {
         })?;
         self.server = Some(server);
         eprintln!("waiting for the temporary server to finish recovery");
-        while !self.is_recovered()? {
+        while !self.is_recovered().await? {
             tokio::time::sleep(POLL).await;
         }
         Ok(())
     }
 
-    fn is_recovered(&mut self) -> Result<bool, Failure> {
+    async fn is_recovered(&mut self) -> Result<bool, Failure> {
         let ended = self.server.as_mut().map(Child::try_wait);
         if let Some(Ok(Some(status))) = ended {
             let log = os_account::read_to_string(self.folder.join("log")).unwrap_or_default();
@@ -148,20 +148,14 @@ impl Scratch {
                 "the restored server exited ({status}):\n{said}"
             )));
         }
-        let mut question = Command::new(self.program("psql"));
-        question
-            .args(["-X", "-A", "-t", "-q", "--no-password", "--dbname=postgres"])
-            .arg(format!("--username={}", self.postgres.superuser()))
-            .arg(format!("--host={}", self.folder.display()))
-            .arg(format!("--port={PORT}"))
-            .args(["--command", "SELECT pg_is_in_recovery()"])
-            .stdin(Stdio::null());
-        let answer = question.output().map_err(|error| {
-            Failure::local(format!(
-                "could not run psql: {error}; specify its directory with --bin-dir"
-            ))
-        })?;
-        Ok(answer.status.success() && answer.stdout.starts_with(b"f"))
+        let target = pg_client::Target::socket(&self.folder, PORT, self.postgres.superuser())
+            .with("dbname", "postgres");
+        let Ok(mut connection) = target.connect().await else {
+            return Ok(false);
+        };
+        let in_recovery = connection.value("SELECT pg_is_in_recovery()").await;
+        connection.close().await;
+        Ok(in_recovery.is_ok_and(|value| value == "f"))
     }
 }
 

@@ -8,6 +8,7 @@ use serde_json::Value;
 use std::fs;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
@@ -104,6 +105,7 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
 }
 
 /// One schema out of a dump that several connections wrote, loaded by several into `rescue`.
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn in_parallel(lab: &Lab, cluster: &Cluster, bin_dir: &str, target: &str) -> Result<()> {
     let taken = "dump create --database postgres --jobs 2 --keep-until 2099-01-01T00:00Z -o json";
     let words: Vec<&str> = taken.split(' ').collect();

@@ -38,6 +38,7 @@ async fn a_stopped_postmaster_is_replaced_once_its_open_sessions_are_gone() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn a_primary_without_a_free_connection_is_left_alone() -> Result<()> {
     // Longer than it takes to count as hung, several times.
     const LONG_ENOUGH: Duration = Duration::from_secs(4);

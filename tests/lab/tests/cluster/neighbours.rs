@@ -199,6 +199,7 @@ pub struct Clients {
 }
 
 impl Clients {
+    #[allow(clippy::disallowed_methods, reason = "an independent client")]
     pub async fn start(pooler: &Pgbouncer, count: usize) -> Result<Clients> {
         lab::sql::query(
             pooler.address,

@@ -27,6 +27,7 @@ async fn cluster_with_timing(lab: &Lab, name: &str, timing: &str) -> Result<Clus
 }
 
 /// Opens a session, runs `statements`, and leaves it open.
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn session(node: &Node, database: &str, statements: &str) -> Result<Client> {
     let (client, connection) = sql::config(node.pg_address()?)
         .dbname(database)

@@ -57,6 +57,7 @@ async fn a_standby_that_cannot_replay_its_wal_is_not_promoted() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn a_query_that_blocks_replay_does_not_prevent_the_promotion() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = preferring_n2(&lab, "reader").await?;

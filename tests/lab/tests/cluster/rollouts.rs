@@ -34,6 +34,7 @@ ALTER TABLE parts DETACH PARTITION parts_2 CONCURRENTLY;
 DROP INDEX CONCURRENTLY parts_2_x;
 ";
 
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 pub(super) async fn connect(server: SocketAddr, user: &str, database: &str) -> Result<Client> {
     let text = format!(
         "host={} port={} user={user} dbname={database} connect_timeout=2",

@@ -61,6 +61,7 @@ struct Before {
 }
 
 impl Before {
+    #[allow(clippy::disallowed_methods, reason = "an independent client")]
     async fn of(cluster: &Cluster, primary: &str) -> Result<Before> {
         let address = cluster.node(primary).pg_address()?;
         sql::query(address, "CREATE TABLE goods (id int)").await?;

@@ -87,3 +87,40 @@ async fn a_password_is_bound_to_the_certificate_and_only_the_wanted_kind_of_serv
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn commands_pin_the_search_path_except_for_the_users_table_names() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut server = Plain::new(&lab, "path").await?;
+    for statement in [
+        "CREATE TABLE goods (id int PRIMARY KEY)",
+        "CREATE SEQUENCE calls",
+        "CREATE FUNCTION public.age(xid) RETURNS int LANGUAGE sql AS $$ SELECT nextval('calls')::int $$",
+        "CREATE FUNCTION format(text, name, name) RETURNS text LANGUAGE sql AS $$ SELECT nextval('calls')::text $$",
+        "ALTER DATABASE postgres SET search_path = public, pg_catalog",
+        "ALTER SYSTEM SET wal_level = logical",
+    ] {
+        sql::query(server.address, statement).await?;
+    }
+    let mut process = server.server.take().context("a running server")?;
+    process.signal(nix::sys::signal::Signal::SIGINT)?;
+    process.wait().await?;
+    server.start().await?;
+    let string = format!(
+        "host={} port={} user=postgres",
+        server.address.ip(),
+        server.address.port()
+    );
+    for command in [
+        "publication create p DSN --table goods",
+        "publication show DSN",
+        "maintenance vacuum DSN",
+    ] {
+        let arguments = command.split(' ').map(|word| word.replace("DSN", &string));
+        let done = Command::new(binaries::ours("pgctl")?).args(arguments).output()?;
+        ensure!(done.status.success(), "{command}: {done:?}");
+        let called = sql::value(server.address, "SELECT is_called FROM calls").await?;
+        ensure!(called == "f", "{command} called a function in schema public");
+    }
+    Ok(())
+}

@@ -31,7 +31,7 @@ async fn a_database_follows_another_after_a_look_at_what_would_go_wrong() -> Res
     }
     let (done, said) = pgctl(&publish)?;
     ensure!(
-        !done && said.contains("replica identity") && said.contains(": notes"),
+        !done && said.contains("replica identity") && said.contains(": public.notes"),
         "{said}"
     );
     sql::query(from.address, "ALTER TABLE notes REPLICA IDENTITY FULL").await?;

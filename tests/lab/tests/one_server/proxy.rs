@@ -35,6 +35,7 @@ async fn health(primary: Arc<AtomicBool>) -> Result<(SocketAddr, JoinHandle<()>)
 }
 
 #[tokio::test]
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn connections_wait_for_a_primary_and_sessions_end_only_on_a_dead_node() -> Result<()> {
     const PORT: &str = "SELECT inet_server_port()";
     let lab = Lab::new()?;

@@ -30,6 +30,7 @@ may = 'migrate'
 ";
 
 #[tokio::test]
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn applications_get_what_they_need_and_no_more() -> Result<()> {
     let lab = Lab::new()?;
     let server = Plain::new(&lab, "roles").await?;

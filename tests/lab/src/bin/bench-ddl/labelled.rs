@@ -65,6 +65,7 @@ const MORE: [&str; 40] = [
 ];
 
 /// Runs every statement on the server, in a transaction that is rolled back.
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 pub async fn by_the_server(server: SocketAddr) -> Result<Vec<Case>> {
     lab::sql::query(server, "CREATE DATABASE labels").await?;
     let mut config = lab::sql::config(server);

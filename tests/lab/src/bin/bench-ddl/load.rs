@@ -28,6 +28,7 @@ pub struct Worst {
     pub write_ms: f64,
 }
 
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
 pub async fn connect(server: SocketAddr, user: &str, database: &str) -> Result<Client> {
     let mut config = lab::sql::config(server);
     config.dbname(database).user(user);

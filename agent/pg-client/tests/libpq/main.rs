@@ -1,6 +1,8 @@
 //! The same string, read here and by the real libpq through its C interface: the same options, or refused by both.
 #![expect(unsafe_code, reason = "libpq is asked by its C interface")]
 
+mod outcomes;
+
 use pg_client::conninfo::{ConninfoError, Environment, Options, check, in_force};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -20,6 +22,9 @@ struct Row {
     size: c_int,
 }
 
+type GetNumber = unsafe extern "C" fn(*const c_void) -> c_int;
+type GetText = unsafe extern "C" fn(*const c_void) -> *const c_char;
+
 struct Libpq {
     parse: unsafe extern "C" fn(*const c_char, *mut *mut c_char) -> *mut Row,
     free: unsafe extern "C" fn(*mut Row),
@@ -27,6 +32,9 @@ struct Libpq {
     connect: unsafe extern "C" fn(*const c_char) -> *mut c_void,
     message: unsafe extern "C" fn(*const c_void) -> *const c_char,
     finish: unsafe extern "C" fn(*mut c_void),
+    status: GetNumber,
+    ssl_in_use: GetNumber,
+    port: GetText,
     version: c_int,
 }
 
@@ -84,6 +92,9 @@ fn load(file: &Path) -> Option<Libpq> {
             finish: std::mem::transmute::<*mut c_void, unsafe extern "C" fn(*mut c_void)>(symbol(
                 c"PQfinish",
             )?),
+            status: std::mem::transmute::<*mut c_void, GetNumber>(symbol(c"PQstatus")?),
+            ssl_in_use: std::mem::transmute::<*mut c_void, GetNumber>(symbol(c"PQsslInUse")?),
+            port: std::mem::transmute::<*mut c_void, GetText>(symbol(c"PQport")?),
             version: version(),
         })
     }

@@ -1,0 +1,325 @@
+//! Tries hosts, addresses and encryption methods in libpq's order.
+
+use crate::connection::explain_eof;
+use crate::conninfo::{Host, Place};
+use crate::tls::Handshake;
+use crate::{ConnectError, Connection, Error, Target, login};
+use bytes::BytesMut;
+use nix::unistd::{Uid, User};
+use postgres_protocol::message::frontend;
+use socket2::{SockRef, TcpKeepalive};
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+
+/// The SQLSTATE for a connection that `pg_hba.conf` rejects.
+const NOT_AUTHORIZED: &str = "28000";
+
+/// The results of libpq's `PQping`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ping {
+    Accepting,
+    Rejecting,
+    NoResponse,
+}
+
+enum Address {
+    Tcp(SocketAddr),
+    Socket(PathBuf),
+}
+
+#[derive(Clone, Copy)]
+enum Goal<'a> {
+    /// Stop at the first authentication request.
+    Ping,
+    /// A session with this value of `target_session_attrs`.
+    Session(&'a str),
+}
+
+impl Target {
+    /// Logs in to the first suitable host. Dropping the future closes the socket.
+    ///
+    /// # Errors
+    /// If no host is suitable, or one rejects the login: a wrong password is not tried on the remaining hosts.
+    pub async fn connect(&self) -> Result<Connection, ConnectError> {
+        let rounds = match self.get("target_session_attrs").unwrap_or("any") {
+            "prefer-standby" => vec!["standby", "any"],
+            wanted => vec![wanted],
+        };
+        let hosts = self.balanced(self.hosts.clone());
+        let (mut last, mut log) = (no_address(), Vec::new());
+        'rounds: for wanted in rounds {
+            log.clear();
+            for host in &hosts {
+                last = match self.try_host(host, Goal::Session(wanted)).await {
+                    Ok(connection) => return Ok(connection),
+                    Err(error) => error,
+                };
+                log.push(match &host.place {
+                    Place::Address(address) => format!("{address}:{}: {last}", host.port),
+                    Place::Socket(_) if host.name.starts_with('@') => format!("{}: {last}", host.name),
+                    Place::Socket(directory) => {
+                        format!("{}: {last}", socket_path(directory, host.port).display())
+                    }
+                });
+                if !last.is_not_ready() && !matches!(last, Error::Unreachable(_) | Error::WrongRole(_)) {
+                    break 'rounds;
+                }
+            }
+        }
+        Err(ConnectError { last, log })
+    }
+
+    /// Whether any host accepts connections; otherwise the result of the last host. Sends no password.
+    pub async fn ping(&self) -> Ping {
+        let mut result = Ping::NoResponse;
+        for host in &self.hosts {
+            result = match self.try_host(host, Goal::Ping).await {
+                Err(error) if error.is_not_ready() => Ping::Rejecting,
+                Ok(_) | Err(Error::Server(_)) => return Ping::Accepting,
+                Err(_) => Ping::NoResponse,
+            };
+        }
+        result
+    }
+
+    fn balanced<T>(&self, mut all: Vec<T>) -> Vec<T> {
+        if self.get("load_balance_hosts") == Some("random") {
+            all.sort_by_cached_key(|_| RandomState::new().hash_one(0_u8));
+        }
+        all
+    }
+
+    fn seconds(&self, name: &str) -> Option<Duration> {
+        self.positive(name)
+            .map(|seconds| Duration::from_secs(seconds.into()))
+    }
+
+    async fn try_host(&self, host: &Host, goal: Goal<'_>) -> Result<Connection, Error> {
+        let mut last = no_address();
+        let addresses = self.within_timeout(addresses(host)).await?;
+        for address in self.balanced(addresses) {
+            match self
+                .within_timeout(Box::pin(self.try_address(host, &address, goal)))
+                .await
+            {
+                Err(error @ Error::Unreachable(_)) => last = error,
+                decided => return decided,
+            }
+        }
+        Err(last)
+    }
+
+    async fn within_timeout<T>(&self, step: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let Some(timeout) = self.seconds("connect_timeout") else {
+            return step.await;
+        };
+        let result = tokio::time::timeout(timeout, step).await;
+        result.map_err(|_| Error::Unreachable(io::Error::other("connection timed out")))?
+    }
+
+    async fn try_address(&self, host: &Host, address: &Address, goal: Goal<'_>) -> Result<Connection, Error> {
+        let mut connection = match address {
+            Address::Tcp(address) => self.negotiate(host, *address, goal).await?,
+            Address::Socket(path) => {
+                let connection = Connection::new(self.open_socket(path).await?);
+                self.start(connection, Handshake::default(), host, goal).await?
+            }
+        };
+        let Goal::Session(wanted) = goal else {
+            return Ok(connection);
+        };
+        loop {
+            match connection.receive().await? {
+                b'K' => {}
+                b'Z' => break,
+                other => return Err(Error::unexpected(other)),
+            }
+        }
+        if let Some(why) = role_mismatch(&mut connection, wanted).await? {
+            connection.close().await;
+            return Err(Error::WrongRole(why));
+        }
+        Ok(connection)
+    }
+
+    /// Authenticates over TCP. With `allow` and `prefer`, a rejected attempt is repeated with the other method.
+    async fn negotiate(&self, host: &Host, address: SocketAddr, goal: Goal<'_>) -> Result<Connection, Error> {
+        let mode = self.sslmode();
+        let mut stream = self.open_tcp(address).await?;
+        let encrypted = !matches!(mode, "disable" | "allow") && self.request_tls(&mut stream).await?;
+        if !encrypted && !matches!(mode, "disable" | "allow" | "prefer") {
+            return Err(Error::Tls(
+                "server does not support TLS, but sslmode requires it".to_owned(),
+            ));
+        }
+        let may_retry = mode == "allow" || (mode == "prefer" && encrypted);
+        let first = match self.start_tcp(stream, encrypted, host, goal).await {
+            Err(error @ (Error::Tls(_) | Error::Server(_))) if may_retry && !error.is_not_ready() => error,
+            decided => return decided,
+        };
+        if let Error::Tls(why) = &first {
+            (self.warn)(&format!(
+                "could not use TLS with host \"{}\", trying without encryption: {why}",
+                host.name
+            ));
+        }
+        let mut stream = self.open_tcp(address).await?;
+        if !encrypted && !self.request_tls(&mut stream).await? {
+            return Err(first);
+        }
+        match self.start_tcp(stream, !encrypted, host, goal).await {
+            // A missing pg_hba.conf entry for the second method must not hide a wrong password.
+            Err(second) if first.sqlstate().is_some() && second.sqlstate() == Some(NOT_AUTHORIZED) => {
+                Err(first)
+            }
+            decided => decided,
+        }
+    }
+
+    /// Whether the TLS handshake can begin. The read is unbuffered, so no plaintext passes for encrypted data.
+    async fn request_tls(&self, stream: &mut TcpStream) -> Result<bool, Error> {
+        if self.get("sslnegotiation") == Some("direct") {
+            return Ok(true);
+        }
+        let mut request = BytesMut::new();
+        frontend::ssl_request(&mut request);
+        stream.write_all(&request).await?;
+        match stream.read_u8().await.map_err(explain_eof)? {
+            b'S' => Ok(true),
+            b'N' => Ok(false),
+            other => Err(Error::unexpected(other)),
+        }
+    }
+
+    async fn start_tcp(
+        &self,
+        stream: TcpStream,
+        encrypted: bool,
+        host: &Host,
+        goal: Goal<'_>,
+    ) -> Result<Connection, Error> {
+        if !encrypted {
+            return self
+                .start(Connection::new(stream), Handshake::default(), host, goal)
+                .await;
+        }
+        let tls = self.tls().map_err(Error::Tls)?;
+        let (stream, handshake) = Box::pin(tls.handshake(&host.name, stream))
+            .await
+            .map_err(|error| Error::Tls(format!("TLS handshake failed: {error}")))?;
+        if self.get("sslnegotiation") == Some("direct") && stream.get_ref().1.alpn_protocol().is_none() {
+            return Err(Error::Tls(
+                "direct TLS connection was established without ALPN".to_owned(),
+            ));
+        }
+        self.start(Connection::new(stream), handshake, host, goal).await
+    }
+
+    async fn start(
+        &self,
+        mut connection: Connection,
+        handshake: Handshake,
+        host: &Host,
+        goal: Goal<'_>,
+    ) -> Result<Connection, Error> {
+        connection.send(&self.startup_packet()?).await?;
+        match goal {
+            Goal::Ping => drop(login::request(&mut connection).await?),
+            Goal::Session(_) => login::authenticate(&mut connection, self, host, handshake).await?,
+        }
+        Ok(connection)
+    }
+
+    async fn open_tcp(&self, address: SocketAddr) -> Result<TcpStream, Error> {
+        let stream = TcpStream::connect(address).await.map_err(Error::Unreachable)?;
+        self.configure(&stream).map_err(Error::Unreachable)?;
+        Ok(stream)
+    }
+
+    fn configure(&self, stream: &TcpStream) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let socket = SockRef::from(stream);
+        if self.get("keepalives").map(str::trim) != Some("0") {
+            let mut keepalive = TcpKeepalive::new();
+            if let Some(idle) = self.seconds("keepalives_idle") {
+                keepalive = keepalive.with_time(idle);
+            }
+            if let Some(interval) = self.seconds("keepalives_interval") {
+                keepalive = keepalive.with_interval(interval);
+            }
+            if let Some(count) = self.positive("keepalives_count") {
+                keepalive = keepalive.with_retries(count);
+            }
+            socket.set_tcp_keepalive(&keepalive)?;
+        }
+        if let Some(ms) = self.positive("tcp_user_timeout") {
+            socket.set_tcp_user_timeout(Some(Duration::from_millis(ms.into())))?;
+        }
+        Ok(())
+    }
+
+    async fn open_socket(&self, path: &Path) -> Result<UnixStream, Error> {
+        let stream = UnixStream::connect(path).await.map_err(Error::Unreachable)?;
+        if let Some(wanted) = self.get("requirepeer") {
+            let peer = Uid::from_raw(stream.peer_cred()?.uid());
+            let known = User::from_uid(peer).ok().flatten();
+            let name = known.map_or_else(|| peer.to_string(), |user| user.name);
+            if name != wanted {
+                return Err(Error::Authentication(format!(
+                    "requirepeer specifies \"{wanted}\", but actual peer user name is \"{name}\""
+                )));
+            }
+        }
+        Ok(stream)
+    }
+}
+
+fn no_address() -> Error {
+    Error::Unreachable(io::Error::other("host name resolves to no address"))
+}
+
+async fn addresses(host: &Host) -> Result<Vec<Address>, Error> {
+    match &host.place {
+        Place::Socket(directory) => Ok(vec![Address::Socket(socket_path(directory, host.port))]),
+        Place::Address(name) => {
+            let found = tokio::net::lookup_host((name.clone(), host.port)).await;
+            Ok(found.map_err(Error::Unreachable)?.map(Address::Tcp).collect())
+        }
+    }
+}
+
+fn socket_path(directory: &Path, port: u16) -> PathBuf {
+    let file = directory.join(format!(".s.PGSQL.{port}"));
+    // The name of an abstract socket begins with a NUL.
+    match file.to_str().and_then(|file| file.strip_prefix('@')) {
+        Some(name) => format!("\0{name}").into(),
+        None => file,
+    }
+}
+
+/// Why the session does not match `target_session_attrs`. PostgreSQL 14 and later report both settings at login.
+async fn role_mismatch(connection: &mut Connection, wanted: &str) -> Result<Option<&'static str>, Error> {
+    let standby = connection.reported("in_hot_standby");
+    let read_only = connection.reported("default_transaction_read_only");
+    let restricted = match (wanted, standby, read_only) {
+        ("any", ..) => return Ok(None),
+        ("primary" | "standby", Some(standby), _) => standby,
+        ("primary" | "standby", None, _) => {
+            connection.value("SELECT pg_catalog.pg_is_in_recovery()").await? == "t"
+        }
+        (_, Some(standby), Some(read_only)) => standby || read_only,
+        _ => connection.value("SHOW transaction_read_only").await? == "on",
+    };
+    Ok(match (wanted, restricted) {
+        ("read-write", true) => Some("session is read-only"),
+        ("read-only", false) => Some("session is not read-only"),
+        ("primary", true) => Some("server is in hot standby mode"),
+        ("standby", false) => Some("server is not in hot standby mode"),
+        _ => None,
+    })
+}

@@ -1,0 +1,180 @@
+//! Messages of the wire protocol. Callers set their own timeouts.
+
+use crate::{Error, ServerError};
+use bytes::BytesMut;
+use postgres_protocol::message::frontend;
+use std::collections::BTreeMap;
+use std::io;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+
+/// A WAL sender's messages have at most 128 KiB.
+const MESSAGE_MAX: usize = 4 << 20;
+
+/// Rows as text; `None` is NULL.
+pub type Rows = Vec<Vec<Option<String>>>;
+
+/// A socket, with or without TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
+
+/// An authenticated connection. Dropping it closes the socket. Do not use it after an error.
+pub struct Connection {
+    stream: BufReader<Box<dyn Stream>>,
+    body: Vec<u8>,
+    parameters: BTreeMap<String, String>,
+}
+
+impl Connection {
+    pub(crate) fn new(stream: impl Stream + 'static) -> Connection {
+        let stream: Box<dyn Stream> = Box::new(stream);
+        Connection {
+            stream: BufReader::new(stream),
+            body: Vec::new(),
+            parameters: BTreeMap::new(),
+        }
+    }
+
+    /// The socket, for callers that read messages themselves.
+    #[must_use]
+    pub fn into_stream(self) -> Box<dyn Stream> {
+        Box::new(self.stream)
+    }
+
+    /// The body of the last message received.
+    #[must_use]
+    pub fn body(&self) -> &[u8] {
+        &self.body
+    }
+
+    /// A Boolean setting, if the server has reported it.
+    pub(crate) fn reported(&self, name: &str) -> Option<bool> {
+        self.parameters.get(name).map(|value| value == "on")
+    }
+
+    /// Sends encoded messages.
+    pub async fn send(&mut self, messages: &[u8]) -> Result<(), Error> {
+        self.stream.write_all(messages).await?;
+        Ok(self.stream.flush().await?)
+    }
+
+    /// Sends a simple query without reading the response.
+    pub async fn send_query(&mut self, text: &str) -> Result<(), Error> {
+        let mut message = BytesMut::new();
+        frontend::query(text, &mut message)?;
+        self.send(&message).await
+    }
+
+    /// Returns the type of the next message, skipping notices and parameter reports.
+    pub async fn receive(&mut self) -> Result<u8, Error> {
+        loop {
+            match self.read().await.map_err(explain_eof)? {
+                b'E' => return Err(Error::Server(ServerError::parse(&self.body))),
+                b'N' => {}
+                b'S' => {
+                    let text = String::from_utf8_lossy(&self.body);
+                    if let Some((name, value)) = text.split_once('\0') {
+                        let value = value.trim_end_matches('\0');
+                        self.parameters.insert(name.to_owned(), value.to_owned());
+                    }
+                }
+                kind => return Ok(kind),
+            }
+        }
+    }
+
+    async fn read(&mut self) -> io::Result<u8> {
+        let kind = self.stream.read_u8().await?;
+        let length = usize::try_from(self.stream.read_u32().await?).unwrap_or(usize::MAX);
+        if !(4..=MESSAGE_MAX).contains(&length) {
+            return Err(io::Error::other(
+                "the server does not use the PostgreSQL protocol",
+            ));
+        }
+        self.body.resize(length - 4, 0);
+        self.stream.read_exact(&mut self.body).await?;
+        Ok(kind)
+    }
+
+    /// Runs `command` exactly as given.
+    pub async fn command(&mut self, command: &str) -> Result<Rows, Error> {
+        self.send_query(command).await?;
+        let mut rows = Vec::new();
+        loop {
+            match self.receive().await? {
+                b'D' => rows.push(columns(&self.body).ok_or_else(|| Error::unexpected(b'D'))?),
+                b'T' | b'C' => {}
+                b'Z' => return Ok(rows),
+                other => return Err(Error::unexpected(other)),
+            }
+        }
+    }
+
+    /// The first column of the first row of `command`.
+    pub async fn value(&mut self, command: &str) -> Result<String, Error> {
+        let value = self
+            .command(command)
+            .await?
+            .into_iter()
+            .flatten()
+            .next()
+            .flatten();
+        value.ok_or_else(|| io::Error::other(format!("{command} returned no value")).into())
+    }
+
+    /// Disconnects without causing a message in the server log.
+    pub async fn close(mut self) {
+        let mut message = BytesMut::new();
+        frontend::terminate(&mut message);
+        // The server may have disconnected first.
+        let _ = self.send(&message).await;
+    }
+}
+
+pub(crate) fn explain_eof(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => io::Error::other("server closed the connection unexpectedly"),
+        _ => error,
+    }
+}
+
+/// The columns of a `DataRow`; `None` if it is truncated.
+fn columns(row: &[u8]) -> Option<Vec<Option<String>>> {
+    let (count, mut rest) = row.split_first_chunk::<2>()?;
+    let mut values = Vec::new();
+    for _ in 0..u16::from_be_bytes(*count) {
+        let (length, after) = rest.split_first_chunk::<4>()?;
+        // -1 is NULL.
+        let length = usize::try_from(i32::from_be_bytes(*length)).ok();
+        let (value, after) = after.split_at_checked(length.unwrap_or(0))?;
+        values.push(length.map(|_| String::from_utf8_lossy(value).into_owned()));
+        rest = after;
+    }
+    Some(values)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn an_error_has_its_sqlstate_and_detail() {
+        let error = ServerError::parse(b"SFATAL\0VFATAL\0C28P01\0Mno\0Dbecause\0Fauth.c\0\0");
+        assert_eq!(error.to_string(), "no (SQLSTATE 28P01); because");
+    }
+
+    #[test]
+    fn a_row_is_read_with_its_nulls() {
+        let row = b"\0\x02\0\0\0\x01a\xff\xff\xff\xff";
+        assert_eq!(columns(row), Some(vec![Some("a".to_owned()), None]));
+        assert_eq!(columns(&row[..6]), None);
+    }
+
+    proptest! {
+        #[test]
+        fn corrupt_messages_cause_no_panic(bytes in mangled::bytes(b"\0\x02\0\0\0\x01a\xff\xff\xff\xff")) {
+            let _ = (columns(&bytes), ServerError::parse(&bytes));
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Host selection and authentication against mock servers.
+
+use crate::conninfo::{ConninfoError, Environment, Options};
+use crate::{Error, Ping, Target};
+use std::sync::{Arc, Mutex};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+fn resolve(string: &str) -> Result<Target, ConninfoError> {
+    Target::resolve(&Options::parse(string)?, &Environment::isolated())
+}
+
+type Asked = Arc<Mutex<Vec<&'static str>>>;
+
+/// A server that says one thing to everybody, and is written down when it is asked.
+async fn server(name: &'static str, code: &str, asked: &Asked) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let port = listener.local_addr().expect("bound").port();
+    let fields = format!("SFATAL\0C{code}\0Mit is {name}\0\0");
+    let length = u32::try_from(fields.len() + 4).expect("short");
+    let said = [b"E", &length.to_be_bytes()[..], fields.as_bytes()].concat();
+    let asked = Arc::clone(asked);
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            asked.lock().expect("no panic").push(name);
+            let _ = stream.read(&mut [0; 500]).await;
+            let _ = stream.write_all(&said).await;
+        }
+    });
+    port
+}
+
+/// A port at which nobody listens.
+async fn nobody() -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    listener.local_addr().expect("bound").port()
+}
+
+#[tokio::test]
+async fn the_next_host_is_asked_unless_a_server_has_refused() {
+    let asked = Asked::default();
+    let starting = server("starting", "57P03", &asked).await;
+    let strict = server("strict", "28P01", &asked).await;
+    let last = server("last", "57P03", &asked).await;
+    let ports = format!("{},{starting},{strict},{last}", nobody().await);
+    let string =
+        format!("host=127.0.0.1,127.0.0.1,127.0.0.1,127.0.0.1 port={ports} user=ann sslmode=disable");
+    let server = resolve(&string).expect("valid");
+    let refused = server.connect().await.map(drop).expect_err("refused").to_string();
+    assert_eq!(*asked.lock().expect("no panic"), ["starting", "strict"]);
+    assert!(
+        refused.contains("it is strict") && refused.contains("it is starting"),
+        "{refused}"
+    );
+}
+
+#[tokio::test]
+async fn what_cannot_be_done_here_is_refused_and_not_ignored() {
+    for (string, word) in [
+        ("gssencmode=require", "gssencmode"),
+        ("min_protocol_version=3.2", "min_protocol_version"),
+        ("sslmode=verify", "invalid sslmode value"),
+        ("connect_timeout=soon", "invalid integer value"),
+    ] {
+        let refused = resolve(string).expect_err(string).to_string();
+        assert!(refused.contains(word), "{string}: {refused}");
+    }
+    let usual = "min_protocol_version=3.0 replication=off gssencmode=prefer channel_binding=require sslcrl=x";
+    assert_eq!(
+        resolve(usual).expect("valid").ineffective_options(),
+        ["gssencmode"]
+    );
+}
+
+#[tokio::test]
+async fn a_socket_of_somebody_else_is_refused() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join(".s.PGSQL.5432");
+    let _listener = tokio::net::UnixListener::bind(path).expect("a socket");
+    let string = format!(
+        "host={} user=ann requirepeer=nobody-of-this-name",
+        folder.path().display()
+    );
+    let server = resolve(&string).expect("valid");
+    let refused = server.connect().await.map(drop).expect_err("refused").to_string();
+    assert!(refused.contains("actual peer user name"), "{refused}");
+}
+
+/// A server for one client. The task returns all bytes that follow the startup packet.
+async fn scripted(response: &'static [u8]) -> (Target, tokio::task::JoinHandle<Vec<u8>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let port = listener.local_addr().expect("bound").port();
+    let task = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.expect("a client");
+        for _ in 4..stream.read_u32().await.expect("a length") {
+            stream.read_u8().await.expect("a startup packet");
+        }
+        stream.write_all(response).await.expect("sent");
+        stream.shutdown().await.expect("closed");
+        let mut rest = Vec::new();
+        let _ = stream.read_to_end(&mut rest).await;
+        rest
+    });
+    let target = Target::tcp("127.0.0.1", port, "ann").with("password", "secret");
+    (target.with("sslmode", "disable"), task)
+}
+
+#[tokio::test]
+async fn a_forbidden_method_gets_no_password() {
+    for (name, value) in [
+        ("require_auth", "scram-sha-256"),
+        ("require_auth", "!password"),
+        ("channel_binding", "require"),
+    ] {
+        let (target, received) = scripted(b"R\0\0\0\x08\0\0\0\x03").await;
+        let error = target
+            .with(name, value)
+            .connect()
+            .await
+            .map(drop)
+            .expect_err(value);
+        assert!(matches!(error.last, Error::Authentication(_)), "{error}");
+        assert!(received.await.expect("no panic").is_empty());
+    }
+}
+
+#[tokio::test]
+async fn an_incomplete_scram_exchange_is_rejected() {
+    let (target, _task) =
+        scripted(b"R\0\0\0\x17\0\0\0\x0aSCRAM-SHA-256\0\0R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I").await;
+    let error = target.connect().await.map(drop).expect_err("rejected");
+    assert!(matches!(error.last, Error::Authentication(_)), "{error}");
+}
+
+#[tokio::test]
+async fn a_login_sends_only_the_startup_packet() {
+    let (target, received) = scripted(b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I").await;
+    let connection = target.connect().await.expect("connected");
+    assert!(connection.into_driver().await.is_ok());
+    assert!(received.await.expect("no panic").is_empty());
+}
+
+#[tokio::test]
+async fn ping_classifies_responses_as_libpq_does() {
+    let cases: [(&[u8], Ping); 5] = [
+        (b"R\0\0\0\x08\0\0\0\x03", Ping::Accepting),
+        (b"E\0\0\0\x0cC28000\0\0", Ping::Accepting),
+        (b"E\0\0\0\x0cC57P03\0\0", Ping::Rejecting),
+        (b"HTTP/1.1 400", Ping::NoResponse),
+        (b"", Ping::NoResponse),
+    ];
+    for (response, expected) in cases {
+        let (target, received) = scripted(response).await;
+        assert_eq!(target.ping().await, expected);
+        assert!(received.await.expect("no panic").is_empty());
+    }
+}

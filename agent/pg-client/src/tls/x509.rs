@@ -1,0 +1,197 @@
+//! Certificates that libpq accepts and webpki does not: version 1, and host names in the common name. The commands in
+//! PostgreSQL's manual produce both.
+
+use crate::tls::binding::element;
+use rustls::pki_types::{
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
+};
+
+const INTEGER: u8 = 0x02;
+const SEQUENCE: u8 = 0x30;
+const EXTENSIONS: u8 = 0xa3;
+const DNS_NAME: u8 = 0x82;
+const IP_ADDRESS: u8 = 0x87;
+const VERSION_3: &[u8] = &[0xa0, 3, INTEGER, 1, 2];
+const COMMON_NAME: &[u8] = &[0x55, 4, 3];
+const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
+const NAME_CONSTRAINTS: &[u8] = &[0x55, 29, 30];
+
+/// Adds a version field to a version 1 certificate, so that webpki parses it. Other input is returned unchanged.
+/// The issuer's signature then verifies only through [`OriginalSignature`].
+pub(crate) fn as_version_3(certificate: &[u8]) -> CertificateDer<'static> {
+    match element(certificate).and_then(|(parts, _)| element(parts)) {
+        Some((fields, signature)) if fields.first() == Some(&INTEGER) => {
+            let signed = sequence(&[VERSION_3, fields].concat());
+            sequence(&[signed.as_slice(), signature].concat()).into()
+        }
+        _ => certificate.to_vec().into(),
+    }
+}
+
+/// Verifies the signature of a converted certificate against the bytes that its issuer signed. This leaves path
+/// building, validity periods and revocation to webpki.
+#[derive(Debug)]
+pub(crate) struct OriginalSignature<'a> {
+    pub algorithm: &'static dyn SignatureVerificationAlgorithm,
+    pub original: &'a [u8],
+    pub converted: &'a [u8],
+}
+
+impl SignatureVerificationAlgorithm for OriginalSignature<'_> {
+    fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
+        let message = match signed_part(self.converted) == Some(message) {
+            true => signed_part(self.original).ok_or(InvalidSignature)?,
+            false => message,
+        };
+        self.algorithm.verify_signature(key, message, signature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        self.algorithm.public_key_alg_id()
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        self.algorithm.signature_alg_id()
+    }
+}
+
+/// libpq's textual comparison of `host` with a version 3 certificate. The common name counts only if no subject
+/// alternative name has the type of `host`.
+pub(crate) fn names_host(certificate: &[u8], host: &str) -> bool {
+    let Some(names) = alternative_names(certificate) else {
+        return false;
+    };
+    let kind = match host.parse::<std::net::IpAddr>() {
+        Ok(_) => IP_ADDRESS,
+        Err(_) => DNS_NAME,
+    };
+    if names
+        .iter()
+        .any(|(tag, name)| *tag == DNS_NAME && matches_host(name, host))
+    {
+        return true;
+    }
+    names.iter().all(|(tag, _)| *tag != kind)
+        && common_name(certificate).is_some_and(|name| matches_host(name, host))
+}
+
+/// Whether a CA certificate has name constraints, or cannot be parsed.
+pub(crate) fn may_constrain_names(certificate: &[u8]) -> bool {
+    extensions(certificate, NAME_CONSTRAINTS).is_none_or(|found| !found.is_empty())
+}
+
+fn matches_host(name: &[u8], host: &str) -> bool {
+    match (name.strip_prefix(b"*."), host.split_once('.')) {
+        (Some(wanted), Some((_, domain))) => {
+            !wanted.is_empty() && wanted.eq_ignore_ascii_case(domain.as_bytes())
+        }
+        _ => name.eq_ignore_ascii_case(host.as_bytes()),
+    }
+}
+
+fn common_name(certificate: &[u8]) -> Option<&[u8]> {
+    // The subject follows the version, serial number, algorithm, issuer and validity.
+    let subject = fields(certificate)?.get(5)?.1;
+    for (_, attributes) in elements(subject)? {
+        for (_, attribute) in elements(attributes)? {
+            let (id, value) = element(attribute)?;
+            if id == COMMON_NAME {
+                return Some(element(value)?.0);
+            }
+        }
+    }
+    None
+}
+
+fn alternative_names(certificate: &[u8]) -> Option<Elements<'_>> {
+    match extensions(certificate, ALTERNATIVE_NAMES)?.pop() {
+        Some(value) => elements(element(value)?.0),
+        None => Some(Vec::new()),
+    }
+}
+
+/// The values of the extensions with this identifier; `None` if the certificate is malformed.
+fn extensions<'a>(certificate: &'a [u8], wanted: &[u8]) -> Option<Vec<&'a [u8]>> {
+    let mut found = Vec::new();
+    if let Some((EXTENSIONS, list)) = fields(certificate)?.pop() {
+        for (_, extension) in elements(element(list)?.0)? {
+            let (id, rest) = element(extension)?;
+            if id == wanted {
+                found.push(elements(rest)?.pop()?.1);
+            }
+        }
+    }
+    Some(found)
+}
+
+/// The tag and content of consecutive DER elements.
+type Elements<'a> = Vec<(u8, &'a [u8])>;
+
+fn elements(mut der: &[u8]) -> Option<Elements<'_>> {
+    let mut found = Vec::new();
+    while let Some(&tag) = der.first() {
+        let (content, rest) = element(der)?;
+        found.push((tag, content));
+        der = rest;
+    }
+    Some(found)
+}
+
+fn fields(certificate: &[u8]) -> Option<Elements<'_>> {
+    elements(element(signed_part(certificate)?)?.0)
+}
+
+/// The `TBSCertificate`, with its header.
+fn signed_part(certificate: &[u8]) -> Option<&[u8]> {
+    let (parts, _) = element(certificate)?;
+    parts.strip_suffix(element(parts)?.1)
+}
+
+fn sequence(content: &[u8]) -> Vec<u8> {
+    let mut der = vec![SEQUENCE];
+    match u8::try_from(content.len()) {
+        Ok(short @ 0..=0x7f) => der.push(short),
+        _ => {
+            der.push(0x80);
+            for byte in content
+                .len()
+                .to_be_bytes()
+                .into_iter()
+                .skip_while(|byte| *byte == 0)
+            {
+                der[1] += 1;
+                der.push(byte);
+            }
+        }
+    }
+    der.extend_from_slice(content);
+    der
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_common_name_counts_only_without_an_alternative_name_of_the_same_type() {
+        for (common, alternative, host, expected) in [
+            ("db.test", None, "DB.test", true),
+            ("db.test", None, "other.test", false),
+            ("db.test", Some("other.test"), "db.test", false),
+            ("db.test", Some("10.0.0.1"), "db.test", true),
+            ("10.0.0.1", Some("db.test"), "10.0.0.1", true),
+            ("10.0.0.1", Some("10.0.0.2"), "10.0.0.1", false),
+            ("*.test", None, "db.test", true),
+            ("*.test", None, "a.db.test", false),
+        ] {
+            let names: Vec<String> = alternative.into_iter().map(str::to_owned).collect();
+            let mut params = rcgen::CertificateParams::new(names).unwrap();
+            params.distinguished_name.push(rcgen::DnType::CommonName, common);
+            let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+            let der: &[u8] = certificate.der();
+            assert_eq!(names_host(der, host), expected, "{common} {alternative:?} {host}");
+            assert!(!may_constrain_names(der));
+            assert!(!names_host(&der[..der.len() - 1], host));
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The connection string of a PgBouncer admin console.
+
+use pg_client::Target;
+use pg_client::conninfo::{ConninfoError, Environment, Options};
+use tokio_postgres::config::Host;
+
+/// The messages complete "entry N". Syntax errors are not quoted, because they can contain a password.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidPooler {
+    #[error("must be a connection string with a host, such as \"host=10.0.0.5 port=6432 user=pgctl\"")]
+    Syntax,
+    #[error("is invalid: {0}")]
+    Value(#[from] ConninfoError),
+    #[error("has the unsupported connection option \"{0}\"")]
+    Ineffective(&'static str),
+}
+
+pub(super) fn parse(text: &str) -> Result<Target, InvalidPooler> {
+    let given = options(text).map_err(|_| InvalidPooler::Syntax)?;
+    let target = Target::resolve(&given, &Environment::isolated())?;
+    if target.get("host").is_none() {
+        return Err(InvalidPooler::Syntax);
+    }
+    if let Some(name) = target.ineffective_options().pop() {
+        return Err(InvalidPooler::Ineffective(name));
+    }
+    // The admin console accepts no settings.
+    Ok(target.with_default("dbname", "pgbouncer").with_user_search_path())
+}
+
+/// Version 0.2.0 accepted the dialect of `tokio-postgres`, so its differences from libpq remain valid.
+fn options(text: &str) -> Result<Options, ConninfoError> {
+    let mut options = match Options::parse(text) {
+        Err(ConninfoError::UnknownOption(_) | ConninfoError::UnknownParameter(_)) => {
+            Options::parse(&text.replace("keepalives_retries", "keepalives_count"))?
+        }
+        Err(ConninfoError::Spaces(_)) => Options::parse(&text.replace(' ', "%20"))?,
+        parsed => parsed?,
+    };
+    // The unit was seconds. In libpq, it is milliseconds.
+    if let Some(Ok(seconds @ 1..1_000)) = options.get("tcp_user_timeout").map(str::parse::<u32>) {
+        options.set("tcp_user_timeout", (seconds * 1_000).to_string())?;
+    }
+    // Repeated keywords formed a list. In libpq, the last one counts.
+    if let Ok(old) = text.parse::<tokio_postgres::Config>()
+        && old.get_hosts().len() > 1
+    {
+        let hosts = old.get_hosts().iter().map(|host| match host {
+            Host::Tcp(name) => name.clone(),
+            Host::Unix(directory) => directory.display().to_string(),
+        });
+        options.set("host", hosts.collect::<Vec<_>>().join(","))?;
+        if old.get_ports().len() == old.get_hosts().len() {
+            let ports: Vec<String> = old.get_ports().iter().map(u16::to_string).collect();
+            options.set("port", ports.join(","))?;
+        }
+    }
+    Ok(options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn libpq_strings_and_released_strings_are_accepted() {
+        for (text, name, value) in [
+            (
+                "host=a sslmode=verify-full sslrootcert=/ca",
+                "sslmode",
+                "verify-full",
+            ),
+            ("host=a keepalives_retries=3", "keepalives_count", "3"),
+            ("host=a tcp_user_timeout=5", "tcp_user_timeout", "5000"),
+            ("host=a tcp_user_timeout=5000", "tcp_user_timeout", "5000"),
+            ("host=a port=1 host=b port=2", "port", "1,2"),
+            ("postgres://u:p w@a", "password", "p w"),
+        ] {
+            assert_eq!(parse(text).expect(text).get(name), Some(value), "{text}");
+        }
+        assert!(parse("host=a sslcompression=1").is_err());
+    }
+}
