@@ -4,7 +4,6 @@ use crate::conninfo::defaults::Environment;
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::keywords::{Keyword, keyword};
 use crate::conninfo::words::is_blank;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 /// A line with its end must fit into libpq's buffer of 1,024.
@@ -39,7 +38,10 @@ pub(crate) fn look_up(
 
 fn in_file(path: &Path, service: &str) -> Result<Option<Settings>, ConninfoError> {
     let file = path.display().to_string();
-    let bytes = fs::read(path).map_err(|_| ConninfoError::NoServiceFile(file.clone()))?;
+    let bytes = limits::read(path).map_err(|error| match error.kind() {
+        std::io::ErrorKind::FileTooLarge => ConninfoError::ServiceFileTooLarge(file.clone()),
+        _ => ConninfoError::NoServiceFile(file.clone()),
+    })?;
     let text = String::from_utf8_lossy(&bytes);
     let mut found: Option<Settings> = None;
     for (line, content) in text.lines().enumerate().map(|(at, content)| (at + 1, content)) {

@@ -132,7 +132,7 @@ fn client(https: bool, ca_file: Option<&Path>) -> anyhow::Result<Client> {
 }
 
 fn read_certificates(file: &Path) -> anyhow::Result<Vec<Certificate>> {
-    let certificates = Certificate::from_pem_bundle(&std::fs::read(file)?)?;
+    let certificates = Certificate::from_pem_bundle(&limits::read(file)?)?;
     ensure!(!certificates.is_empty(), "file contains no PEM certificates");
     Ok(certificates)
 }

@@ -38,7 +38,7 @@ pub(super) async fn write(frame: &Frame, cluster: &Cluster, file: &Path) -> Resu
             file.display()
         ))
     };
-    let existing = match fs::read(file) {
+    let existing = match limits::read(file) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(failed(error)),
