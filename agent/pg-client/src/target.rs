@@ -221,7 +221,7 @@ impl Target {
             ));
             return None;
         }
-        let text = fs::read_to_string(&file).ok()?;
+        let text = limits::read_to_string(&file).ok()?;
         conninfo::password(&text, &host.name, host.port, self.dbname(), self.user())
     }
 

@@ -32,6 +32,8 @@ pub enum ConninfoError {
     NoService(String),
     #[error("service file \"{0}\" not found")]
     NoServiceFile(String),
+    #[error("service file \"{0}\" exceeds the size limit of 16 MiB")]
+    ServiceFileTooLarge(String),
     #[error("line {line} too long in service file \"{file}\"")]
     ServiceLine { file: String, line: usize },
     #[error("syntax error in service file \"{file}\", line {line}")]

@@ -215,7 +215,7 @@ fn private_key(content: &[u8], password: Option<&str>) -> Result<PrivateKeyDer<'
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(file).map_err(|error| TlsError::File {
+    limits::read(file).map_err(|error| TlsError::File {
         file: file.to_owned(),
         why: error.to_string(),
     })
