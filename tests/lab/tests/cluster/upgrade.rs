@@ -61,7 +61,8 @@ async fn agree(cluster: &Cluster) -> Result<()> {
     wait_until("all agents tell the same", RECOVERY, || async {
         let mut told = Vec::new();
         for node in cluster.nodes() {
-            let status = status(cluster, node.name()).await?;
+            let mut status = status(cluster, node.name()).await?;
+            keep_only_check_ids(&mut status)?;
             told.push(["epoch", "timeline", "history", "sync"].map(|key| status[key].clone()));
         }
         let same = told.windows(2).all(|pair| pair[0] == pair[1]);
@@ -69,6 +70,17 @@ async fn agree(cluster: &Cluster) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+/// The first release does not store the sentences of a grant's proof, so each version words them itself.
+fn keep_only_check_ids(status: &mut Value) -> Result<()> {
+    for epoch in status["history"].as_array_mut().context("no history")? {
+        for check in epoch["proof"].as_array_mut().context("no proof")? {
+            let (id, _) = check.as_str().and_then(|line| line.split_once(':')).context("no id")?;
+            *check = id.into();
+        }
+    }
+    Ok(())
 }
 
 /// The cluster as the agent of `name` tells it.
