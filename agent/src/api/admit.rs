@@ -2,13 +2,18 @@
 
 use super::refusal;
 use crate::config::{HostPort, nearest};
-use crate::ports::Overview;
+use crate::ports::{Consensus, Overview};
 use agent_core::cluster::{
-    Applied, ClusterState, FailoverRisk, MemberKind, SyncRule, choose_target, fit_for_switchover,
+    Applied, ClusterState, FailoverRisk, MemberKind, SyncRule, Unfit, choose_target, fit_for_switchover, keeps_all_slots,
 };
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::units::{Size, Span};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::Status;
+
+const TARGET_GRACE: Duration = Duration::from_secs(3);
+const TARGET_POLL: Duration = Duration::from_millis(50);
 
 /// The member called `name`.
 pub(super) fn member(state: &ClusterState, name: &str) -> Result<NodeId, Status> {
@@ -28,11 +33,16 @@ pub(super) fn member(state: &ClusterState, name: &str) -> Result<NodeId, Status>
 }
 
 /// The target that was named, or the best one.
-pub(super) fn switchover_target(
+///
+/// Agents restart standbys on their own, for example to copy a logical replication slot. A caller cannot foresee that,
+/// so a target that is not ready gets [`TARGET_GRACE`], unless the primary changes meanwhile.
+pub(super) async fn switchover_target(
+    consensus: &dyn Consensus,
     overview: &dyn Overview,
-    state: &ClusterState,
     to: &str,
+    lose_slots: bool,
 ) -> Result<NodeId, Status> {
+    let mut state = consensus.state();
     if state.holder.is_none() {
         return Err(refusal::conflict(
             "no-primary",
@@ -40,13 +50,39 @@ pub(super) fn switchover_target(
             "Run \"pgctl explain\" to see why.",
         ));
     }
+    let named = (!to.is_empty()).then(|| member(&state, to)).transpose()?;
+    let (epoch, began) = (state.epoch, Instant::now());
+    loop {
+        let unfit = match ready_target(overview, &state, named, lose_slots) {
+            Ok(node) => return Ok(node),
+            Err(unfit) => unfit,
+        };
+        if unfit.may_be_transient() && began.elapsed() < TARGET_GRACE {
+            tokio::time::sleep(TARGET_POLL).await;
+            state = consensus.state();
+            if state.epoch == epoch {
+                continue;
+            }
+        }
+        return Err(refusal::of_unfit(&unfit));
+    }
+}
+
+fn ready_target(
+    overview: &dyn Overview,
+    state: &ClusterState,
+    named: Option<NodeId>,
+    lose_slots: bool,
+) -> Result<NodeId, Unfit> {
     let view = overview.view();
     let age = |node| overview.report_age(node);
-    if to.is_empty() {
-        return choose_target(state, &view, age).map_err(|unfit| refusal::of_unfit(&unfit));
+    let node = match named {
+        Some(node) => fit_for_switchover(state, &view, age, node).map(|_| node)?,
+        None => choose_target(state, &view, age)?,
+    };
+    if !lose_slots {
+        keeps_all_slots(state, &view, node)?;
     }
-    let node = member(state, to)?;
-    fit_for_switchover(state, &view, age, node).map_err(|unfit| refusal::of_unfit(&unfit))?;
     Ok(node)
 }
 

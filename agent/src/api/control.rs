@@ -18,7 +18,7 @@ use crate::secrets::new_secrets;
 use crate::wall_time::stamp as now;
 use agent_core::cluster::{
     AccessChange, Command, Member, MemberKind, PlannedSwitchover, TARGET_MAX_AGE, UPGRADE_LEVEL,
-    keeps_all_slots, normalize_tag,
+    normalize_tag,
 };
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
@@ -81,11 +81,7 @@ impl Control for ControlService {
         let (from, to) = match joined {
             Some((from, to)) => (Some(from), to),
             None => {
-                let to = switchover_target(self.overview.as_ref(), &state, &to)?;
-                if !lose_slots {
-                    keeps_all_slots(&state, &self.overview.view(), to)
-                        .map_err(|unfit| refusal::of_unfit(&unfit))?;
-                }
+                let to = switchover_target(self.consensus.as_ref(), self.overview.as_ref(), &to, lose_slots).await?;
                 self.propose(Command::StartSwitchover {
                     request: request.clone(),
                     to,

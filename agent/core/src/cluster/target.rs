@@ -19,6 +19,13 @@ pub struct Unfit {
     pub next: String,
 }
 
+impl Unfit {
+    /// Whether a restart of the standby could be the only cause.
+    pub fn may_be_transient(&self) -> bool {
+        matches!(self.id, "target-is-no-standby" | "target-does-not-stream" | "lacks-logical-slots" | "no-target")
+    }
+}
+
 /// Whether the primary could be switched over to `target`, by what is known before anything is begun. The switchover
 /// itself checks again with what is true then.
 ///

@@ -4,6 +4,8 @@ use crate::api::progress::{Kind, Watched, stage};
 use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::time::WallTime;
+use agent_core::view::{NodeReport, Server};
+use std::time::Duration;
 use proto::control as wire;
 use proto::control::control_server::Control;
 use tokio_stream::StreamExt;
@@ -75,7 +77,28 @@ async fn the_same_switchover_sent_twice_is_one_switchover() {
     assert!(next(&mut third).await.outcome.expect("the end").succeeded);
 }
 
-#[tokio::test]
+fn set_report(rig: &Rig, report: NodeReport) {
+    let mut reports = rig.overview.reports.lock().expect("no panic");
+    reports.insert(report.node, (Duration::ZERO, report));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_switchover_waits_for_a_restarting_target_unless_the_primary_changes() {
+    for primary_changes in [false, true] {
+        let rig = rig();
+        set_report(&rig, report(N2, Server::Starting));
+        let (started, ()) = tokio::join!(rig.switchover("s1", "n2"), async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            set_report(&rig, standby(N2, 1000));
+            if primary_changes {
+                rig.grant(N3, Cause::Failover);
+            }
+        });
+        assert_eq!(started.is_ok(), !primary_changes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn targets_that_cannot_be_are_refused_before_anything_is_begun() {
     let rig = rig();
     for (to, id) in [

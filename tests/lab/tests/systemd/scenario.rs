@@ -110,6 +110,10 @@ fn run_and_check(machine: &Machine<'_>, step: &Step) -> Result<()> {
         step.script
     );
     let output = machine.run_in_terminal(&script)?;
+    if step.kind == Kind::Manual {
+        // The source of the manual's sample output.
+        eprintln!("{output}");
+    }
     for (text, expected) in &step.checks {
         let problem = if *expected { "lacks" } else { "contains" };
         ensure!(
