@@ -42,8 +42,14 @@ pub fn conninfo_value(value: &str) -> String {
     if !value.is_empty() && value.chars().all(plain) {
         value.to_owned()
     } else {
-        format!("'{}'", value.replace('\\', r"\\").replace('\'', r"\'"))
+        conninfo_quoted(value)
     }
+}
+
+/// A [`conninfo_value`] that is always quoted.
+#[must_use]
+pub fn conninfo_quoted(value: &str) -> String {
+    format!("'{}'", value.replace('\\', r"\\").replace('\'', r"\'"))
 }
 
 /// One word of a POSIX shell command. Always quoted.

@@ -9,7 +9,6 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use clap::{Subcommand, ValueEnum};
 use drivers::Driver;
-use pg_quote::conninfo_value as quoted;
 use proto::control::Cluster;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -213,6 +212,15 @@ fn keywords(hosts: &[(String, String)], args: &Wanted) -> String {
     words.join(" ")
 }
 
+/// Released versions print paths in quotes, and scripts may depend on that.
+fn quoted(value: &str) -> String {
+    if value.contains('/') {
+        pg_quote::conninfo_quoted(value)
+    } else {
+        pg_quote::conninfo_value(value)
+    }
+}
+
 fn uri(hosts: &[(String, String)], args: &Wanted) -> String {
     let mut options = format!(
         "target_session_attrs={}&connect_timeout={CONNECT_TIMEOUT}",
@@ -317,6 +325,7 @@ mod tests {
 
     #[test]
     fn odd_names_are_quoted() {
+        assert_eq!(quoted("/etc/main.crt"), "'/etc/main.crt'");
         let args = args(Role::Replica, Some("my db"), Some("o'neil"));
         assert!(
             keywords(&hosts(&cluster()), &args)

@@ -9,7 +9,7 @@ use clap::ValueEnum;
 pub(super) enum Driver {
     /// pgJDBC 42.5.5 or newer
     Jdbc,
-    /// pgx
+    /// pgx; use a current version 5 to skip a hung server
     Go,
     /// Postgres.js; --tls requires version 4
     Node,
