@@ -45,15 +45,11 @@ pub fn credentials(state: &ClusterState) -> Credentials {
             rewind_user: site.user.clone(),
             rewind_password: site.password.expose().to_owned(),
             outside: site.tls.clone(),
-            // The role is the operator's, and other clients may use it.
-            peers_use_tls: false,
         };
     }
     let secrets = &state.secrets;
     Credentials {
         outside: BTreeMap::new(),
-        // Older agents make some connections without TLS.
-        peers_use_tls: state.level >= 3,
         replication_user: "pgctl_replication".to_owned(),
         replication_password: secrets.replication_password.expose().to_owned(),
         rewind_user: "pgctl_rewind".to_owned(),

@@ -41,7 +41,7 @@ pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: wat
                     pending = false;
                     node.desk().credentials = Some(known.clone());
                     node.look_now.notify_one();
-                    tracing::info!("applied new credentials for connections between the cluster's servers");
+                    tracing::info!("applied new passwords for connections between the cluster's servers");
                 }
                 Err(error) => tracing::debug!(%error, "could not apply the new passwords; retrying"),
             }

@@ -285,14 +285,13 @@ impl Instance {
         let rollout = self.config().rollout_role.as_deref();
         let superuser = &self.config().superuser;
         let operators = self.operators(conf);
-        let certified = !self.settings_of_the_certificate(&self.said(conf)).is_empty();
         let mut own = operators.hba;
         own.retain(|line| !self.refused().rule(line));
         let mut changed = false;
         for (name, block) in [
             (
                 "pg_hba.conf",
-                hba::rules(&self.credentials(), superuser, rollout, &own, certified),
+                hba::rules(&self.credentials(), superuser, rollout, &own),
             ),
             (
                 "pg_ident.conf",

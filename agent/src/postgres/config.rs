@@ -134,8 +134,6 @@ pub struct Credentials {
     pub rewind_password: String,
     /// What connections to another site say about TLS, by libpq's keywords.
     pub outside: BTreeMap<String, String>,
-    /// Every agent uses TLS with a server that offers it, so `pg_hba.conf` can require TLS for these roles.
-    pub peers_use_tls: bool,
 }
 
 impl fmt::Debug for Credentials {

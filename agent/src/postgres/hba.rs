@@ -29,35 +29,25 @@ pub fn refused(all: bool) -> &'static str {
 
 /// The lines for `pg_hba.conf`. The first match decides, so ours come first: nothing the operator writes can lock the
 /// agents out, nor let the replication role in without its password. `superuser`: whom the agent connects as, over the unix
-/// socket. `rollout`: the role that carries schema changes out. `certified`: the server uses the cluster's certificate.
+/// socket. `rollout`: the role that carries schema changes out.
 pub fn rules(
     credentials: &Credentials,
     superuser: &str,
     rollout: Option<&str>,
     operator: &[String],
-    certified: bool,
 ) -> String {
     let agent = role(superuser);
     let replication = quote_name(&credentials.replication_user);
     let rewind = quote_name(&credentials.rewind_user);
-    let (host, unencrypted) = if certified && credentials.peers_use_tls {
-        // Without the rejection, an unencrypted connection could match one of the operator's entries.
-        let roles = format!("{replication},{rewind},{UPGRADE_ROLE}");
-        (
-            "hostssl",
-            format!("hostnossl all,replication {roles} all reject\n"),
-        )
-    } else {
-        ("host", String::new())
-    };
+    // Not `hostssl`: replication must survive `ssl = off`, and the other cluster of an upgrade may not use TLS.
+    // `pgctl audit` recognizes the four SCRAM entries by their position around the entry for the upgrade role.
     let mut block = format!(
         "local all {agent} peer map=pgctl\n\
          local replication {agent} peer map=pgctl\n\
-         {host} replication {replication} all scram-sha-256\n\
-         {host} all {rewind} all scram-sha-256\n\
-         {host} all {UPGRADE_ROLE} all scram-sha-256\n\
-         {host} {SLOTS_ARE_READ_IN} {replication} all scram-sha-256\n\
-         {unencrypted}\
+         host replication {replication} all scram-sha-256\n\
+         host all {rewind} all scram-sha-256\n\
+         host all {UPGRADE_ROLE} all scram-sha-256\n\
+         host {SLOTS_ARE_READ_IN} {replication} all scram-sha-256\n\
          local @{REFUSED_FILE} all reject\n\
          host @{REFUSED_FILE} all all reject\n"
     );
@@ -171,23 +161,12 @@ mod tests {
             rewind_user: "rewind".to_owned(),
             rewind_password: "y".to_owned(),
             outside: std::collections::BTreeMap::new(),
-            peers_use_tls: true,
         };
-        for peers_use_tls in [false, true] {
-            let credentials = Credentials {
-                peers_use_tls,
-                ..credentials.clone()
-            };
-            let block = rules(&credentials, SUPERUSER, None, &[], true);
-            assert_eq!(block.contains("\nhostssl replication "), peers_use_tls);
-            assert_eq!(block.contains("\nhostnossl "), peers_use_tls);
-        }
         let rules = rules(
             &credentials,
             SUPERUSER,
             Some("own\"er"),
             &["local all all reject".to_owned()],
-            false,
         );
         let own = rules.find("local all \"own\"\"er\" peer map=pgctl\n");
         assert!(own < rules.find("local all all reject"), "{rules}");

@@ -249,7 +249,6 @@ fn start_node(
         rewind_user: "pgctl_rewind".to_owned(),
         rewind_password: place.secrets.rewind_password.expose().to_owned(),
         outside: std::collections::BTreeMap::new(),
-        peers_use_tls: true,
     };
     let instance = Instance::open(config, credentials).expect("an instance");
     let (killer, witness) = (instance.killer(), instance.killer());

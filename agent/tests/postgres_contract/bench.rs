@@ -72,7 +72,6 @@ pub fn credentials() -> Credentials {
         rewind_user: "pgctl_rewind".to_owned(),
         rewind_password: "another 'one'".to_owned(),
         outside: std::collections::BTreeMap::new(),
-        peers_use_tls: true,
     }
 }
 

@@ -45,7 +45,24 @@ pub async fn run(
     }
 }
 
-/// The agents' roles have random passwords, which must not expire, and a joining node can have any address.
+/// Gives a query the relation `editable`: `pg_hba_file_rules` without the four entries for the agents' roles.
+///
+/// A joining node can have any address, and the connecting side enforces TLS. The entries are found by position,
+/// because a standby cluster's role can have any name. `file_name` exists from PostgreSQL 16.
+macro_rules! with_editable_entries {
+    ($query:literal) => {
+        concat!(
+            "WITH editable AS (
+               SELECT * FROM pg_hba_file_rules entry WHERE NOT EXISTS (
+                 SELECT FROM pg_hba_file_rules upgrade
+                 WHERE upgrade.user_name = '{pgctl_upgrade}' AND entry.line_number - upgrade.line_number BETWEEN -2 AND 1
+                   AND to_jsonb(entry) -> 'file_name' IS NOT DISTINCT FROM to_jsonb(upgrade) -> 'file_name'
+                   AND entry.auth_method = 'scram-sha-256' AND entry.user_name <> '{all}')) ",
+            $query
+        )
+    };
+}
+
 const CHECKS: &[Check] = &[
     server(
         "hba-error",
@@ -81,37 +98,42 @@ const CHECKS: &[Check] = &[
     server(
         "hba-everywhere",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s matches any client address', line_number),
-                'Restrict the entry to the client networks. In a pgctl cluster, set postgres.hba.'
-         FROM pg_hba_file_rules
-         WHERE auth_method <> 'reject' AND (address = 'all' OR netmask IN ('0.0.0.0', '::'))
-           AND NOT (auth_method = 'scram-sha-256' AND user_name <@ '{pgctl_replication,pgctl_rewind,pgctl_upgrade}')",
+        with_editable_entries!(
+            "SELECT format('pg_hba.conf line %s matches any client address', line_number),
+                    'Restrict the entry to the client networks. In a pgctl cluster, set postgres.hba.'
+             FROM editable
+             WHERE auth_method <> 'reject' AND (address = 'all' OR netmask IN ('0.0.0.0', '::'))"
+        ),
     ),
     server(
         "hba-unencrypted",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s accepts unencrypted connections', line_number),
-                'Use hostssl.'
-         FROM pg_hba_file_rules
-         WHERE current_setting('ssl')::bool AND type IN ('host', 'hostnossl') AND auth_method <> 'reject'
-               AND address NOT IN ('127.0.0.1', '::1', 'samehost', 'localhost')",
+        with_editable_entries!(
+            "SELECT format('pg_hba.conf line %s accepts unencrypted connections', line_number),
+                    'Use hostssl.'
+             FROM editable
+             WHERE current_setting('ssl')::bool AND type IN ('host', 'hostnossl') AND auth_method <> 'reject'
+                   AND address NOT IN ('127.0.0.1', '::1', 'samehost', 'localhost')"
+        ),
     ),
     server(
         "hba-never-reached",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s is never used: line %s matches the same connections first', late.line_number,
-                       min(early.line_number)),
-                'Move the entry before that line, or remove it.'
-         FROM pg_hba_file_rules late JOIN pg_hba_file_rules early ON early.line_number < late.line_number
-         WHERE late.error IS NULL AND early.error IS NULL
-           AND (early.type = late.type OR early.type = 'host' AND late.type LIKE 'host%')
-           AND (early.user_name = '{all}' OR early.user_name @> late.user_name)
-           AND (early.database @> late.database OR early.database = '{all}' AND NOT 'replication' = ANY (late.database))
-           AND (late.type = 'local' OR early.address = 'all'
-                OR early.address = late.address AND early.netmask IS NOT DISTINCT FROM late.netmask)
-           -- initdb's loopback entries are harmless after an entry with the same method.
-           AND (late.address IN ('127.0.0.1', '::1') AND late.auth_method = early.auth_method) IS NOT TRUE
-         GROUP BY late.line_number",
+        with_editable_entries!(
+            "SELECT format('pg_hba.conf line %s is never used: line %s matches the same connections first', late.line_number,
+                           min(early.line_number)),
+                    'Move the entry before that line, or remove it.'
+             FROM editable late JOIN pg_hba_file_rules early ON early.line_number < late.line_number
+             WHERE late.error IS NULL AND early.error IS NULL
+               AND (early.type = late.type OR early.type = 'host' AND late.type LIKE 'host%')
+               AND (early.user_name = '{all}' OR early.user_name @> late.user_name)
+               AND (early.database @> late.database OR early.database = '{all}' AND NOT 'replication' = ANY (late.database))
+               AND (late.type = 'local' OR early.address = 'all'
+                    OR early.address = late.address AND early.netmask IS NOT DISTINCT FROM late.netmask)
+               -- initdb's loopback entries are harmless after an entry with the same method.
+               AND (late.address IN ('127.0.0.1', '::1') AND late.auth_method = early.auth_method) IS NOT TRUE
+             GROUP BY late.line_number"
+        ),
     ),
     server(
         "superusers",

@@ -104,7 +104,7 @@ fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
     ))
 }
 
-/// Transactions share server connections. `auth_query` and TLS are the operator's affair.
+/// Transactions share server connections. The operator configures `auth_query` and client TLS.
 const PGBOUNCER: &str = "\
 ; PgBouncer for a pgctl cluster: HAProxy on this machine (`pgctl generate haproxy`) finds the primary.
 [databases]
@@ -118,6 +118,8 @@ auth_file = /etc/pgbouncer/userlist.txt
 ; The agents pause PgBouncer as this user ([poolers] in node.toml). Add its password to auth_file.
 admin_users = pgctl
 pool_mode = transaction
+; Older versions never use TLS by default, so they match no hostssl entry.
+server_tls_sslmode = prefer
 ; Reconnect quickly after a switchover. Clients wait until the connection is restored.
 server_login_retry = 1
 server_connect_timeout = 5

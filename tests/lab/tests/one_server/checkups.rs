@@ -42,6 +42,22 @@ async fn what_is_wrong_with_a_server_is_found_and_nothing_before() -> Result<()>
         ensure!(before.contains(expected), "{expected}: {before:?}");
     }
 
+    // The agent's entries on a standby cluster. The audit reads the file, so the server needs no reload.
+    let entries = [
+        "replication site",
+        "all site",
+        "all pgctl_upgrade",
+        "postgres site",
+    ]
+    .map(|entry| format!("host {entry} all scram-sha-256\n"))
+    .concat();
+    let file = server.data().join("pg_hba.conf");
+    let original = std::fs::read(&file)?;
+    std::fs::write(&file, entries)?;
+    let managed = found("audit", &server)?;
+    ensure!(!managed.iter().any(|id| id.starts_with("hba-")), "{managed:?}");
+    std::fs::write(&file, original)?;
+
     for wrong in [
         "CREATE ROLE boss SUPERUSER LOGIN",
         "SET password_encryption = md5; CREATE ROLE old LOGIN PASSWORD 'x'",
