@@ -1,11 +1,27 @@
 //! The connection string of another cluster that this one is to follow, and what of it can be used.
 
 use agent_core::cluster::OtherSite;
-use pg_client::conninfo::Options;
+use pg_client::conninfo::{Environment, Options, check, in_force};
 use std::collections::BTreeMap;
 
 /// What goes on to the server's own connections as it is.
 const TLS: [&str; 5] = ["sslmode", "sslrootcert", "sslcert", "sslkey", "sslcrl"];
+/// These are passed on too, and override pgctl's defaults.
+const FURTHER: [&str; 13] = [
+    "sslcrldir",
+    "sslcertmode",
+    "sslsni",
+    "ssl_min_protocol_version",
+    "ssl_max_protocol_version",
+    "channel_binding",
+    "require_auth",
+    "connect_timeout",
+    "keepalives",
+    "keepalives_idle",
+    "keepalives_interval",
+    "keepalives_count",
+    "tcp_user_timeout",
+];
 const USED: [&str; 4] = ["host", "port", "user", "password"];
 const PORT: u16 = 5432;
 
@@ -19,16 +35,7 @@ pub fn read(text: &str, slot: &str) -> Result<OtherSite, String> {
         let message = error.to_string().replace("\"=\"", "=");
         agent_core::redact::quoted(&message)
     })?;
-    // A replication connection has no database.
-    let known = |name: &str| TLS.contains(&name) || USED.contains(&name) || name == "dbname";
-    if let Some((keyword, _)) = options.iter().find(|(keyword, _)| !known(keyword.name)) {
-        return Err(format!(
-            "connection option \"{}\" is not supported for a source cluster; valid options are host, \
-             port, user, password, {}",
-            keyword.name,
-            TLS.join(", ")
-        ));
-    }
+    let tls = passed_on(&options)?;
     let needed = |name: &str| {
         let value = options.get(name).filter(|value| !value.is_empty());
         value.ok_or_else(|| {
@@ -67,16 +74,53 @@ pub fn read(text: &str, slot: &str) -> Result<OtherSite, String> {
              underscores"
         ));
     }
-    let tls = TLS
-        .iter()
-        .filter_map(|name| Some(((*name).to_owned(), options.get(name)?.to_owned())));
     Ok(OtherSite {
         servers: hosts.into_iter().map(str::to_owned).zip(ports).collect(),
         user: needed("user")?.to_owned(),
         password: needed("password")?.into(),
-        tls: tls.collect::<BTreeMap<_, _>>(),
+        tls,
         slot: Some(slot.to_owned()).filter(|slot| !slot.is_empty()),
     })
+}
+
+/// The options for every connection to the source cluster. An option that would have no effect is an error.
+fn passed_on(options: &Options) -> Result<BTreeMap<String, String>, String> {
+    let mut passed = BTreeMap::new();
+    for (keyword, value) in options.iter() {
+        let hint = match keyword.name {
+            name if FURTHER.contains(&name) && value.is_empty() => {
+                return Err(format!("connection option \"{name}\" has no value"));
+            }
+            name if TLS.contains(&name) || FURTHER.contains(&name) => {
+                passed.insert(name.to_owned(), value.to_owned());
+                continue;
+            }
+            // A replication connection has no database.
+            name if USED.contains(&name) || name == "dbname" => continue,
+            "target_session_attrs" if value == "read-write" => continue,
+            "passfile" => {
+                "specify password, which the nodes also use to replicate from each other".to_owned()
+            }
+            "sslpassword" => {
+                "it would appear in process lists, so use an unencrypted key with mode 0600".to_owned()
+            }
+            _ => format!(
+                "valid options are {}",
+                [&USED[..], &TLS[..], &FURTHER[..]].concat().join(", ")
+            ),
+        };
+        return Err(format!(
+            "connection option \"{}\" is not supported for a source cluster; {hint}",
+            keyword.name
+        ));
+    }
+    // Version 0.2.0 checked no values, and a string that it accepted must not keep an agent from starting.
+    if FURTHER.iter().any(|name| passed.contains_key(*name)) {
+        in_force(options, &Environment::default())
+            .and_then(|all| check(&all))
+            .map_err(|error| error.to_string())?;
+    }
+    Ok(passed)
 }
 
 #[cfg(test)]
@@ -104,11 +148,18 @@ mod tests {
             ("host=/tmp user=u password=p", "", "/tmp"),
             ("host=a,b port=1,2,3 user=u password=p", "", "2 hosts and 3 ports"),
             (
-                "host=a user=u password=p connect_timeout=3",
+                "host=a user=u password=p connect_timeout=soon",
                 "",
                 "connect_timeout",
             ),
             ("host=a user=u password=p", "A slot", "A slot"),
+            ("host=a user=u passfile=/p", "", "specify password"),
+            ("host=a user=u password=p sslpassword=s", "", "process lists"),
+            (
+                "host=a user=u password=p target_session_attrs=any",
+                "",
+                "valid options",
+            ),
             ("host=a nonsense", "", "="),
         ] {
             let said = read(text, slot).expect_err(text);

@@ -33,6 +33,7 @@ impl PostgresSection {
         if !nix::unistd::Uid::effective().is_root() || std::env::var_os("PGUSER").is_some() {
             return None;
         }
+        // This predicts the login of a libpq program, whose default socket and GSSAPI support depend on its build.
         let login = Command::new(psql)
             .args(["-X", "--no-password", "--command=SELECT 1"])
             .arg(format!("--dbname={dbname}"))

@@ -7,6 +7,7 @@ use postgres_protocol::message::frontend;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::{fmt, fs, io};
 
 /// Hosts and libpq options. Only [`Target::resolve`] consults an environment or a home directory.
@@ -46,7 +47,7 @@ impl Target {
             home: None,
             tls: None,
             pins_search_path: true,
-            warn: |warning| tracing::debug!("{warning}"),
+            warn: log_once,
         }
     }
 
@@ -150,7 +151,7 @@ impl Target {
         self
     }
 
-    /// Passes warnings to `warn` instead of the debug log.
+    /// Passes warnings to `warn` instead of the log.
     pub fn with_warnings(mut self, warn: fn(&str)) -> Target {
         self.warn = warn;
         self
@@ -250,6 +251,18 @@ impl Target {
             &mut packet,
         )?;
         Ok(packet)
+    }
+}
+
+/// The agent reconnects often, so a recent warning is not repeated.
+fn log_once(warning: &str) {
+    const REMEMBERED: usize = 64;
+    static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+    if !logged.iter().any(|known| known == warning) {
+        logged.insert(0, warning.to_owned());
+        logged.truncate(REMEMBERED);
+        tracing::warn!("{warning}");
     }
 }
 

@@ -61,6 +61,32 @@ fn options(text: &str) -> Result<Options, ConninfoError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    #[tokio::test]
+    async fn a_console_that_requires_tls_gets_no_plaintext_login() {
+        // The second response has a plaintext password request ahead of the handshake.
+        for response in ["N", "SR\0\0\0\x08\0\0\0\x03"] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+                .await
+                .expect("a port");
+            let port = listener.local_addr().expect("bound").port();
+            let server = tokio::spawn(async move {
+                let (mut stream, _) = listener.accept().await.expect("a client");
+                assert_eq!(stream.read_u64().await.expect("an SSLRequest"), 0x0008_04d2_162f);
+                stream.write_all(response.as_bytes()).await.expect("sent");
+                stream.shutdown().await.expect("closed");
+                let mut rest = Vec::new();
+                let _ = stream.read_to_end(&mut rest).await;
+                String::from_utf8_lossy(&rest).into_owned()
+            });
+            let text = format!("host=127.0.0.1 port={port} user=marker password=marker sslmode=require");
+            let console = parse(&text).expect("valid");
+            let error = console.connect().await.map(drop).expect_err("rejected");
+            assert!(matches!(error.last, pg_client::Error::Tls(_)), "{error}");
+            assert!(!server.await.expect("no panic").contains("marker"));
+        }
+    }
 
     #[test]
     fn libpq_strings_and_released_strings_are_accepted() {

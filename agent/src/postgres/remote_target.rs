@@ -3,10 +3,11 @@
 use super::{Instance, PgError};
 use agent_core::view::Upstream;
 use pg_client::Target;
-use pg_client::conninfo::{Environment, Options};
+use pg_client::conninfo::{ConninfoError, Environment, Options};
 use std::collections::BTreeMap;
+use std::path::Path;
 
-const FILE_OPTIONS: [&str; 4] = ["sslrootcert", "sslcert", "sslkey", "sslcrl"];
+const FILE_OPTIONS: [&str; 5] = ["sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir"];
 
 impl Instance {
     /// A member's server, or a server of the source cluster.
@@ -33,20 +34,10 @@ impl Instance {
         user: &str,
         tls: &BTreeMap<String, String>,
     ) -> Result<Target, PgError> {
-        let mut options = tls.clone();
-        for (name, value) in &mut options {
-            if FILE_OPTIONS.contains(&name.as_str()) && !matches!(value.as_str(), "" | "system") {
-                *value = self.config().data_dir.join(value.as_str()).display().to_string();
-            }
-        }
-        options.insert("host".to_owned(), host.to_owned());
-        options.insert("port".to_owned(), port.to_string());
+        let options = site_options(host, port, tls, &self.config().data_dir);
         let environment = Environment::of([], user, &self.account().home);
         self.off_thread(move |_| {
-            let pairs = options
-                .iter()
-                .map(|(name, value)| (name.as_str(), value.as_str()));
-            let target = Options::of_pairs(pairs)
+            let target = options
                 .and_then(|given| Target::resolve(&given, &environment))
                 .map_err(|error| PgError::Setting {
                     name: "cluster.follows".to_owned(),
@@ -58,5 +49,47 @@ impl Instance {
             })
         })
         .await
+    }
+}
+
+fn site_options(
+    host: &str,
+    port: u16,
+    stored: &BTreeMap<String, String>,
+    data_dir: &Path,
+) -> Result<Options, ConninfoError> {
+    let mut options = Options::of_pairs([("host", host), ("port", port.to_string().as_str())])?;
+    for (name, value) in stored.iter().filter(|(_, value)| !value.is_empty()) {
+        let value = match FILE_OPTIONS.contains(&name.as_str()) && value != "system" {
+            true => data_dir.join(value).display().to_string(),
+            false => value.clone(),
+        };
+        options.set(name, value)?;
+    }
+    Ok(options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_options_of_follows_apply_to_the_agents_logins() {
+        let text = "host=a user=u password=p sslmode=verify-full sslrootcert=ca.crt channel_binding=require \
+                    require_auth=scram-sha-256 connect_timeout=7 target_session_attrs=read-write";
+        let site = crate::other_site::read(text, "").expect("valid");
+        let options = site_options("a", 5432, &site.tls, Path::new("/data")).expect("valid");
+        let target = Target::resolve(&options, &Environment::isolated()).expect("valid");
+        for (name, value) in [
+            ("sslmode", "verify-full"),
+            ("sslrootcert", "/data/ca.crt"),
+            ("channel_binding", "require"),
+            ("require_auth", "scram-sha-256"),
+            ("connect_timeout", "7"),
+            // The probe must reach standbys too.
+            ("target_session_attrs", "any"),
+        ] {
+            assert_eq!(target.get(name), Some(value), "{name}");
+        }
     }
 }

@@ -1,11 +1,12 @@
 //! What binds a login to the connection that it is made on: a hash of the server's certificate (RFC 5929, `tls-server-end-point`).
 //! Somebody in between has another certificate, and so cannot pass the login on.
 
+use crate::tls::x509::has_unsupported_key;
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
 /// The kinds of signature whose hash the RFC says, as their object identifiers stand in a certificate. MD5 and SHA-1 are
 /// replaced by SHA-256. Of others (Ed25519, say) it says nothing: then nothing is bound, which a server takes.
-const HASHES: [(&[u8], &Algorithm); 10] = [
+const HASHES: [(&[u8], &Algorithm); 9] = [
     // RSA: 1.2.840.113549.1.1.x
     (&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 4], &SHA256),
     (&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 5], &SHA256),
@@ -14,7 +15,6 @@ const HASHES: [(&[u8], &Algorithm); 10] = [
     (&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 13], &SHA512),
     // ECDSA: 1.2.840.10045.4.1 and 1.2.840.10045.4.3.x
     (&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 1], &SHA256),
-    (&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 1], &SHA256),
     (&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 2], &SHA256),
     (&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 3], &SHA384),
     (&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 4], &SHA512),
@@ -22,6 +22,10 @@ const HASHES: [(&[u8], &Algorithm); 10] = [
 
 /// The hash of a certificate, in DER, by the one that its signature was made with.
 pub(crate) fn end_point(certificate: &[u8]) -> Option<Vec<u8>> {
+    // The server has not proved that it owns such a certificate.
+    if has_unsupported_key(certificate) {
+        return None;
+    }
     let signature = signature_algorithm(certificate)?;
     let (_, algorithm) = HASHES.iter().find(|(id, _)| *id == signature)?;
     Some(digest(algorithm, certificate).as_ref().to_vec())

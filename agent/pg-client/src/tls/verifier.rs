@@ -1,7 +1,9 @@
 //! Whether a server's certificate will do.
 
 use crate::tls::Demand;
-use crate::tls::x509::{OriginalSignature, as_version_3, may_constrain_names, names_host};
+use crate::tls::x509::{
+    OriginalSignature, as_version_3, has_unsupported_key, may_constrain_names, names_host,
+};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -25,6 +27,12 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
+    /// Where any certificate is accepted, the handshake signature matters only to channel binding. A key that cannot be
+    /// checked gets no channel binding (see `binding::end_point`), but the connection is still encrypted.
+    fn only_encrypts(&self, certificate: &[u8]) -> bool {
+        self.demand == Demand::Nothing && has_unsupported_key(certificate)
+    }
+
     fn is_not_revoked(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -126,6 +134,9 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.only_encrypts(certificate) {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         let algorithms = &self.provider.signature_verification_algorithms;
         verify_tls12_signature(message, &as_version_3(certificate), signed, algorithms)
     }
@@ -136,13 +147,21 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.only_encrypts(certificate) {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         let algorithms = &self.provider.signature_verification_algorithms;
         verify_tls13_signature(message, &as_version_3(certificate), signed, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
+        let mut schemes = self
+            .provider
             .signature_verification_algorithms
-            .supported_schemes()
+            .supported_schemes();
+        if self.demand == Demand::Nothing {
+            schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
+        }
+        schemes
     }
 }

@@ -80,6 +80,24 @@ pub(crate) fn may_constrain_names(certificate: &[u8]) -> bool {
     extensions(certificate, NAME_CONSTRAINTS).is_none_or(|found| !found.is_empty())
 }
 
+/// Whether the key is one that OpenSSL supports and ring does not: P-521, or RSA with fewer than 2048 bits.
+pub(crate) fn has_unsupported_key(certificate: &[u8]) -> bool {
+    const P521: &[u8] = &[6, 5, 0x2b, 0x81, 4, 0, 0x23];
+    const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
+    let converted = as_version_3(certificate);
+    let unsupported = fields(&converted).and_then(|fields| {
+        // The public key follows the subject.
+        let (algorithm, key) = element(fields.get(6)?.1)?;
+        let (id, parameters) = element(algorithm)?;
+        if id != RSA {
+            return Some(parameters == P521);
+        }
+        let (numbers, _) = element(element(key)?.0.get(1..)?)?;
+        Some(element(numbers)?.0.len() < 2048 / 8)
+    });
+    unsupported == Some(true)
+}
+
 fn matches_host(name: &[u8], host: &str) -> bool {
     match (name.strip_prefix(b"*."), host.split_once('.')) {
         (Some(wanted), Some((_, domain))) => {
@@ -191,6 +209,7 @@ mod tests {
             let der: &[u8] = certificate.der();
             assert_eq!(names_host(der, host), expected, "{common} {alternative:?} {host}");
             assert!(!may_constrain_names(der));
+            assert!(!has_unsupported_key(der));
             assert!(!names_host(&der[..der.len() - 1], host));
         }
     }

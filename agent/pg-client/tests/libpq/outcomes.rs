@@ -26,6 +26,8 @@ const CASES: &str = "\
 - sslmode=require user=no_tls
 + sslmode=prefer port=$STANDBY
 - sslmode=require port=$STANDBY
++ sslmode=prefer port=$P521 user=by_scram
++ sslmode=require port=$P521
 - sslmode=verify-ca
 - sslmode=require sslrootcert=$DIR/other.crt
 + sslmode=verify-full sslrootcert=$DIR/root.crt
@@ -166,6 +168,7 @@ async fn connections_have_the_same_outcome_as_with_libpq() {
     assert!(setup.status.success(), "{setup:?}");
     let primary = Server::start(command(&bin_dir.join("postgres")), "primary").await;
     let standby = Server::start(command(&bin_dir.join("postgres")), "standby").await;
+    let p521 = Server::start(command(&bin_dir.join("postgres")), "p521").await;
     // A bound socket that does not listen rejects connections.
     let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
     closed
@@ -179,6 +182,7 @@ async fn connections_have_the_same_outcome_as_with_libpq() {
             .replace("$TWO", "host=db.test,db.test hostaddr=127.0.0.1,127.0.0.1")
             .replace("$PRIMARY", &primary.port.to_string())
             .replace("$STANDBY", &standby.port.to_string())
+            .replace("$P521", &p521.port.to_string())
             .replace("$CLOSED", &closed.local_addr().expect("bound").port().to_string())
             .replace("$DIR", &directory.to_string_lossy());
         let (ours, theirs) = (by_pgctl(&text).await, by_libpq(libpq, &text));
@@ -187,4 +191,17 @@ async fn connections_have_the_same_outcome_as_with_libpq() {
         }
     }
     assert!(differences.is_empty(), "{differences:#?}");
+
+    // Unlike libpq, pgctl cannot check a P-521 signature, so it must not treat the server as authenticated.
+    let pinned = format!(
+        "sslmode=verify-ca sslrootcert={}/p521/server.crt",
+        directory.display()
+    );
+    for demand in ["channel_binding=require", pinned.as_str()] {
+        let text = format!(
+            "host=127.0.0.1 port={} user=by_scram password=p dbname=postgres {demand}",
+            p521.port
+        );
+        assert!(by_pgctl(&text).await.is_err(), "{demand}");
+    }
 }

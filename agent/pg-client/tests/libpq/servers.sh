@@ -1,4 +1,4 @@
-# Creates certificates as PostgreSQL's manual shows, and two data directories. $1 is the binary directory.
+# Creates certificates as PostgreSQL's manual shows, and three data directories. $1 is the binary directory.
 set -eu
 umask 077
 printf 'basicConstraints = critical, CA:true\n' >ca.ext
@@ -36,3 +36,5 @@ cp -a primary standby
 touch standby/standby.signal
 cp server.crt server.key root.crt primary
 printf "ssl = on\nssl_ca_file = 'root.crt'\n" >>primary/postgresql.conf
+cp -a primary p521
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-521 -nodes -subj /CN=db.test -keyout p521/server.key -out p521/server.crt
