@@ -56,7 +56,7 @@ impl Job<'_> {
         for database in databases {
             let session = old.open(&database.name).await?;
             // The copy has no system id of its own yet, and no rows are copied, whose slots would bear it.
-            schema::prepare(&session, "0").await?;
+            schema::prepare(&session, "0", self.state.level).await?;
             link::publish(&session).await?;
             link::drop_slot(&session, database).await?;
             end = end.max(link::make_first_slot(&session, database).await?);

@@ -1,6 +1,6 @@
 //! What stands in the way of an upgrade, asked of a server that goes on serving. Nothing is changed.
 
-use super::{programs_of, room};
+use super::{programs_of, room, wal_marker};
 use crate::ports::{SchemaServer, SqlRole, SqlSession};
 use crate::postgres::Instance;
 use agent_core::cluster::{ClusterState, Transfer, UPGRADE_LEVEL};
@@ -37,6 +37,12 @@ struct Check {
 
 /// Those that matter where nothing is replicated. The rest is asked of `pg_upgrade --check` once there is a directory for it.
 const FOR_PG_UPGRADE: [&str; 3] = ["prepared-transactions", "unlogged-tables", "other-slots"];
+
+const ALL_TABLES: &str = "all-tables-publications";
+
+fn applies(id: &str, replicates: bool, level: u64) -> bool {
+    (replicates || FOR_PG_UPGRADE.contains(&id)) && (id != ALL_TABLES || level < wal_marker::LEVEL)
+}
 
 /// What every check of tables looks at: what is the application's.
 const CHECKS: &[Check] = &[
@@ -143,6 +149,16 @@ const CHECKS: &[Check] = &[
         next: "Consumers continue with a slot of the same name, at the position that `pgctl upgrade status` shows. A cutover cannot start until every consumer has caught up, so drop unused slots. With --pg-upgrade, recreate the slots.",
     },
     Check {
+        id: ALL_TABLES,
+        title: "no outdated agent can stop the consumers of a FOR ALL TABLES publication",
+        place: Where::Database,
+        verdict: Verdict::Block,
+        sql: "SELECT 'publication ' || quote_ident(pubname) || ' is FOR ALL TABLES' FROM pg_publication \
+              WHERE puballtables AND EXISTS (SELECT FROM pg_replication_slots WHERE plugin = 'pgoutput' \
+              AND database = current_database() AND slot_name NOT LIKE 'upgrade_%')",
+        next: "Update the agents that `pgctl status` lists as outdated.",
+    },
+    Check {
         id: "subscriptions",
         title: "there are no subscriptions",
         place: Where::Database,
@@ -235,7 +251,7 @@ pub(super) async fn plan(
         room::look(state, view, in_data_dir, transfer),
         "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.",
     ));
-    let matters = |check: &&Check| transfer.is_none() || FOR_PG_UPGRADE.contains(&check.id);
+    let matters = |check: &&Check| applies(check.id, transfer.is_none(), state.level);
     for check in CHECKS.iter().filter(matters) {
         let mut lines = Vec::new();
         match check.place {
@@ -362,4 +378,18 @@ fn agents(state: &ClusterState) -> Found {
         found.into_iter().collect(),
         next,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::cluster::FEATURE_LEVEL;
+
+    #[test]
+    fn a_publication_of_all_tables_blocks_only_replication_with_outdated_agents() {
+        assert!(applies(ALL_TABLES, true, UPGRADE_LEVEL));
+        assert!(!applies(ALL_TABLES, false, UPGRADE_LEVEL));
+        assert!(!applies(ALL_TABLES, true, FEATURE_LEVEL));
+        assert!(applies("wal-level", true, FEATURE_LEVEL));
+    }
 }

@@ -180,15 +180,26 @@ pub(super) async fn make_asynchronous(session: &Session) -> Result<(), String> {
     set_synchronous_commit(session, "off").await
 }
 
+/// The subscription options for a `synchronous_commit` mode. PostgreSQL 18 defaults to parallel apply workers, which keep
+/// the mode in which their transaction began, and could commit asynchronously long after a marker has passed.
+pub(super) async fn commit_options(subscriber: &Session, mode: &str) -> Result<String, String> {
+    let sql = "SELECT 1 WHERE current_setting('server_version_num')::int >= 180000";
+    let streaming = text(subscriber, DOING, sql)
+        .await?
+        .map_or("", |_| ", streaming = off");
+    Ok(format!("synchronous_commit = {mode}{streaming}"))
+}
+
 async fn set_synchronous_commit(session: &Session, mode: &str) -> Result<(), String> {
     if link::subscription(session, "subsynccommit")
         .await?
         .is_some_and(|now| now != mode)
     {
+        let options = commit_options(session, mode).await?;
         text(
             session,
             DOING,
-            &format!("ALTER SUBSCRIPTION {NAME} SET (synchronous_commit = {mode})"),
+            &format!("ALTER SUBSCRIPTION {NAME} SET ({options})"),
         )
         .await?;
     }

@@ -208,7 +208,7 @@ impl Job<'_> {
         programs.carry_globals(&old, &new).await?;
         for database in &databases {
             let session = old.open(&database.name).await?;
-            schema::prepare(&session, &system_id).await?;
+            schema::prepare(&session, &system_id, self.state.level).await?;
             programs.carry_schema(&old, &new, database).await?;
             link::publish(&session).await?;
             link::publish(&new.open(&database.name).await?).await?;

@@ -128,14 +128,14 @@ impl Link<'_> {
             // Recorded before the clients moved.
             Begins::AtATurnover => {}
         }
-        let commits = if copy { "off" } else { "on" };
+        let commits = continuity::commit_options(&to, if copy { "off" } else { "on" }).await?;
         // Otherwise the slot would be told that standbys need not keep it.
         let kept = begins == Begins::AtATurnover
             && keeps_slots(&to).await?
             && keeps_slots(&self.from.open(&self.database.name).await?).await?;
         let sql = format!(
             "CREATE SUBSCRIPTION {NAME} CONNECTION {} PUBLICATION {NAME} \
-             WITH (slot_name = '{}', create_slot = {copy}, copy_data = {copy}, enabled = {copy}, synchronous_commit = {commits}{})",
+             WITH (slot_name = '{}', create_slot = {copy}, copy_data = {copy}, enabled = {copy}, {commits}{})",
             sql_literal(&self.from.for_subscriptions(&self.database.name)),
             slot_name(self.database),
             if kept { ", failover = true" } else { "" },

@@ -43,7 +43,7 @@ pub(super) async fn databases(old: &Session) -> Result<Vec<Database>, String> {
 
 /// What the upgrade needs in a database: a marker that shows how far the other side is, and a guard against changes of the
 /// schema, which logical replication does not carry.
-pub(super) async fn prepare(session: &Session, system_id: &str) -> Result<(), String> {
+pub(super) async fn prepare(session: &Session, system_id: &str, level: u64) -> Result<(), String> {
     let there = format!(
         "SELECT 1 FROM pg_namespace WHERE nspname = {}",
         sql_literal(OWN_SCHEMA)
@@ -59,8 +59,8 @@ pub(super) async fn prepare(session: &Session, system_id: &str) -> Result<(), St
     // The event triggers prevent new publications from here on.
     let published = text(session, doing, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
     let marker = match published {
-        Some(_) => MARKER_SEQUENCE.to_owned(),
-        None => format!("{MARKER_TABLE} INSERT INTO {OWN_SCHEMA}.mark VALUES (1, 0), (2, 0);"),
+        Some(_) if level >= wal_marker::LEVEL => MARKER_SEQUENCE.to_owned(),
+        _ => format!("{MARKER_TABLE} INSERT INTO {OWN_SCHEMA}.mark VALUES (1, 0), (2, 0);"),
     };
     let sql = format!(
         "BEGIN; CREATE SCHEMA {OWN_SCHEMA}; {marker} \

@@ -61,12 +61,6 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
         if continuity::verify(to, &pair.to).await?.is_none() {
             return Err(Gap::SubscriberFailedOver(name.clone()).to_string());
         }
-        // Reverse replication would not work.
-        if wal_marker::is_used(&pair.from).await? != wal_marker::is_used(&pair.to).await? {
-            return Err(format!(
-                "agents of different versions prepared database \"{name}\"; run `pgctl upgrade abort` and start again"
-            ));
-        }
         continuity::make_asynchronous(&pair.to).await?;
         // The side that has the clients is complete by definition, and becomes the subscriber.
         continuity::record_baseline(&pair.from, Commits::Synchronous).await?;

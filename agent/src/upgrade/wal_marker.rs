@@ -1,11 +1,13 @@
 //! Proves that a subscriber has caught up without replicating a row, which a `FOR ALL TABLES` publication would also
 //! send to its own subscribers. `pgctl_upgrade.mark` is then a sequence. The proof is in `docs/safety.md`, "WAL marker".
 
-use super::link::{slot_name, subscription, text};
+use super::link::{NAME, slot_name, subscription, text};
 use super::schema::Database;
 use crate::postgres::Session;
 use agent_core::pg::Lsn;
 
+/// The feature level from which every agent can continue an upgrade that uses WAL markers.
+pub(super) const LEVEL: u64 = 3;
 const DOING: &str = "wait for a replication marker";
 
 /// Whether this database uses WAL markers instead of marker rows.
@@ -95,6 +97,11 @@ impl Wait {
 
 /// Returns the end of the WAL, and commits after it so that the WAL sender has a later position to report.
 async fn write(publisher: &Session, slot: &str) -> Result<Lsn, String> {
+    // Without the publication, PostgreSQL 18 sends no rows but still reports progress.
+    let published = format!("SELECT 1 FROM pg_publication WHERE pubname = '{NAME}'");
+    if text(publisher, DOING, &published).await?.is_none() {
+        return Err(format!("publication \"{NAME}\" does not exist"));
+    }
     let sql = format!(
         "SELECT pg_current_wal_insert_lsn(), setval('pgctl_upgrade.mark', 1) FROM pg_replication_slots \
          WHERE slot_name = '{slot}' AND confirmed_flush_lsn <= pg_current_wal_insert_lsn()"

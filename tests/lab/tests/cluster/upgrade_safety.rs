@@ -222,6 +222,11 @@ async fn an_upgrade_adds_nothing_to_a_publication_of_all_tables_and_moves_every_
     sql::query(first, "CREATE PUBLICATION everything FOR ALL TABLES").await?;
     start(&scene, new, &[]).await?;
     until_phase(&scene, "following").await?;
+    let streaming = "SELECT DISTINCT substream FROM pg_subscription";
+    assert_eq!(
+        locally(&lab, scene.cluster.node("n1"), second.port(), streaming)?,
+        "f"
+    );
     for (from, to, command, rows) in [
         (first, second, "cutover", "100"),
         (second, first, "rollback", "200"),
