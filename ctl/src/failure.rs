@@ -72,7 +72,8 @@ impl Failure {
         let next = next
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .unwrap_or_default();
-        let message = status.message().to_owned();
+        // The message can quote a name or reason.
+        let message = limits::one_line(status.message());
         Some(if id == "outcome-unknown" {
             Failure::Unknown { message, next }
         } else {
@@ -163,6 +164,18 @@ fn connection_failure(tried: &[String]) -> (&'static str, &'static str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_from_an_agent_is_one_line() {
+        let mut status = Status::failed_precondition("paused: a\nb");
+        status
+            .metadata_mut()
+            .insert("pgctl-id", tonic::metadata::MetadataValue::from_static("paused"));
+        assert_eq!(
+            Failure::of_agent(&status),
+            Some(Failure::refused("paused", "paused: a\\nb"))
+        );
+    }
 
     #[test]
     fn a_rejected_credential_gets_its_own_hint() {

@@ -222,7 +222,15 @@ impl Target {
             ));
             return None;
         }
-        let text = limits::read_to_string(&file).ok()?;
+        let bytes = match limits::read(&file) {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                (self.warn)(&format!("ignoring password file \"{}\": {error}", file.display()));
+                return None;
+            }
+        };
+        // A line in another encoding must not hide the other entries.
+        let text = String::from_utf8_lossy(&bytes);
         conninfo::password(&text, &host.name, host.port, self.dbname(), self.user())
     }
 

@@ -4,8 +4,9 @@ use crate::cipher::Secret;
 use crate::config::RepositoryConfig;
 use agent_core::units::Span;
 use serde::{Deserialize, Serialize};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
+use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 /// What follows a backup's id in the name of its data key: a dash and 16 hexadecimal digits.
@@ -58,11 +59,7 @@ pub(crate) async fn operators(config: &RepositoryConfig) -> Result<Option<Secret
 
 /// What a program writes; it is ended if it takes too long: what it asks may hang, and other repositories need no key.
 async fn said_by(program: &str, arguments: &[String], within: Duration) -> Result<String, String> {
-    let running = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output();
+    let running = run_key_command(program, arguments);
     let output = tokio::time::timeout(within, running).await.map_err(|_| {
         format!(
             "key_command \"{program}\" timed out after {} and was terminated; check that the key service is \
@@ -70,14 +67,35 @@ async fn said_by(program: &str, arguments: &[String], within: Duration) -> Resul
             Span(within)
         )
     })?;
-    let output = output.map_err(|error| format!("could not run key_command \"{program}\": {error}"))?;
-    if !output.status.success() {
+    let (status, stdout) =
+        output.map_err(|error| format!("could not run key_command \"{program}\": {error}"))?;
+    if !status.success() {
         return Err(format!(
-            "key_command \"{program}\" failed ({}); run it manually to see the error",
-            output.status
+            "key_command \"{program}\" failed ({status}); run it manually to see the error"
         ));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy(&stdout).into_owned())
+}
+
+async fn run_key_command(program: &str, arguments: &[String]) -> std::io::Result<(ExitStatus, Vec<u8>)> {
+    let mut child = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
+    let mut stdout = Vec::new();
+    if let Some(pipe) = child.stdout.take() {
+        pipe.take(limits::TEXT_BYTES as u64 + 1)
+            .read_to_end(&mut stdout)
+            .await?;
+    }
+    if stdout.len() > limits::TEXT_BYTES {
+        let message = format!("output exceeds the size limit of {} bytes", limits::TEXT_BYTES);
+        return Err(std::io::Error::other(message));
+    }
+    Ok((child.wait().await?, stdout))
 }
 
 /// Whether `key` is the data key of the backup, dump or drill `id`.
@@ -94,6 +112,12 @@ pub(crate) fn is_key_of(key: &str, id: &str) -> bool {
 mod tests {
     use super::*;
     use std::time::Instant;
+
+    #[tokio::test]
+    async fn endless_output_is_refused() {
+        let error = said_by("yes", &[], COMMAND_WITHIN).await.expect_err("too large");
+        assert!(error.contains("size limit"), "{error}");
+    }
 
     #[tokio::test]
     async fn a_program_that_hangs_is_ended_and_nobody_else_waits_for_it() {

@@ -8,10 +8,11 @@ use proto::DecodedRequest;
 use serde_json::Value;
 use tonic::Status;
 use tonic::body::Body;
+use trust::Role;
 
 const REQUEST_BYTES: usize = 256 << 10;
 /// Equal to tonic's own limit.
-const ROLLOUT_REQUEST_BYTES: usize = 4 << 20;
+const BULK_REQUEST_BYTES: usize = 4 << 20;
 /// A denied request is read only for the audit log.
 const DENIED_REQUEST_BYTES: usize = 16 << 10;
 /// Fields that only the size of the request limits here. `unset` must be able to name any stored tag.
@@ -27,11 +28,14 @@ const LONG_FIELDS: [&str; 6] = [
 const RECORDED_FIELD_BYTES: usize = 1 << 10;
 
 /// Reads and decodes the request for the RPC at `path`. Also returns the body, for the service.
-pub async fn read(path: &str, mut body: Body, permitted: bool) -> Result<(Bytes, DecodedRequest), Status> {
-    let limit = match (permitted, path.starts_with("/pgctl.rollout.")) {
-        (false, _) => DENIED_REQUEST_BYTES,
-        (true, false) => REQUEST_BYTES,
-        (true, true) => ROLLOUT_REQUEST_BYTES,
+/// `role` is `None` if the request will be denied.
+pub async fn read(path: &str, mut body: Body, role: Option<Role>) -> Result<(Bytes, DecodedRequest), Status> {
+    let limit = match role {
+        None => DENIED_REQUEST_BYTES,
+        Some(_) if path.starts_with("/pgctl.rollout.") => BULK_REQUEST_BYTES,
+        // Comments in `postgres.hba` are sent, but do not count toward the limit on stored settings.
+        Some(role) if role >= Role::Admin && path.ends_with("Settings") => BULK_REQUEST_BYTES,
+        Some(_) => REQUEST_BYTES,
     };
     let mut bytes: Vec<u8> = Vec::new();
     while let Some(frame) = body.frame().await {

@@ -20,8 +20,8 @@ use trust::Role;
 
 /// The maximum size of the arguments, and of the change, in an audit record.
 const RECORDED_BYTES: usize = 16 << 10;
-/// Smaller, so that denied requests cannot quickly displace other records.
-const DENIED_RECORDED_BYTES: usize = 1 << 10;
+/// Smaller, so that viewers and denied requests cannot quickly displace other records.
+const UNPRIVILEGED_RECORDED_BYTES: usize = 1 << 10;
 
 /// A gRPC service behind these checks.
 #[derive(Clone)]
@@ -92,7 +92,7 @@ struct Call {
     visits: Arc<Visits>,
     visitor: Visitor,
     streams: bool,
-    /// `None` for a read-only request.
+    /// `None` if the request is not audited.
     record: Option<AuditRecord>,
 }
 
@@ -103,10 +103,11 @@ async fn admit(
 ) -> Result<(http::Request<Body>, Call), Status> {
     let (head, body) = request.into_parts();
     let (needed, method) = needed(head.uri.path());
-    let changes = needed != Role::Viewer;
+    // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
+    let audited = needed != Role::Viewer || method == "CheckSettings";
     let permitted = may(visitor.caller.role, needed);
     let trusted = permitted && !visits.is_revoked(&visitor.caller);
-    let read = arguments::read(head.uri.path(), body, trusted).await;
+    let read = arguments::read(head.uri.path(), body, trusted.then_some(visitor.caller.role)).await;
     // Verify after reading: a client can delay the body until its credential has expired.
     let checked = visits.verify(&visitor.caller).and_then(|()| {
         if !permitted {
@@ -114,17 +115,18 @@ async fn admit(
         }
         let (bytes, decoded) = read.as_ref().map_err(Status::clone)?;
         arguments::check_sizes(&method, "", &decoded.fields)?;
-        if changes && !visits.has_patience_with(&visitor, Instant::now()) {
+        if audited && !visits.has_patience_with(&visitor, Instant::now()) {
             return Err(too_often());
         }
         Ok((bytes.clone(), decoded.streams))
     });
     let (recorded, outcome, limit) = match &checked {
-        Ok(_) => (changes, STARTED, RECORDED_BYTES),
+        Ok(_) if needed == Role::Viewer => (audited, STARTED, UNPRIVILEGED_RECORDED_BYTES),
+        Ok(_) => (audited, STARTED, RECORDED_BYTES),
         Err(status) => (
             visits.has_patience_with(&visitor, Instant::now()),
             status.message(),
-            DENIED_RECORDED_BYTES,
+            UNPRIVILEGED_RECORDED_BYTES,
         ),
     };
     let record = recorded.then(|| {

@@ -40,11 +40,11 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     if args.preview {
         return match frame.format {
             Format::Json => output::json(&risk),
-            Format::Table => output::line(describe(&risk).join("\n")),
+            Format::Table => describe(&risk).iter().try_for_each(output::one_line),
         };
     }
     for line in describe(&risk) {
-        eprintln!("{}", output::plain(&line));
+        eprintln!("{}", limits::one_line(&line));
     }
     if !risk.acknowledged_is_safe && !args.accept_data_loss {
         return Err(Failure::Refused {

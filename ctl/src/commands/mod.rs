@@ -74,7 +74,7 @@ fn with_servers<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&'a Me
     {
         let known: Vec<&str> = servers.iter().map(|member| member.name.as_str()).collect();
         return Err(Failure::usage(format!(
-            "\"{unknown}\" is not a data node; data nodes: {}",
+            "{unknown:?} is not a data node; data nodes: {}",
             known.join(", ")
         )));
     }

@@ -100,7 +100,7 @@ pub fn tell(progress: &Progress) -> Result<(), Failure> {
             "[{:>8}] {}: {}",
             span(progress.elapsed_ms),
             output::plain(&progress.phase),
-            output::plain(&progress.message)
+            limits::one_line(&progress.message)
         );
     }
     Ok(())
@@ -112,7 +112,7 @@ pub fn finish(frame: &Frame, end: &Progress) -> Result<(), Failure> {
     if frame.format == Format::Json {
         output::json(end)?;
     } else if outcome.succeeded {
-        output::line(format!("{} ({})", end.message, span(end.elapsed_ms)))?;
+        output::one_line(format!("{} ({})", end.message, span(end.elapsed_ms)))?;
     }
     if outcome.succeeded {
         return Ok(());
@@ -120,7 +120,7 @@ pub fn finish(frame: &Frame, end: &Progress) -> Result<(), Failure> {
     let next = "Check \"pgctl explain\" and \"pgctl status\".".to_owned();
     Err(Failure::Refused {
         id: "failed".to_owned(),
-        message: end.message.clone(),
+        message: limits::one_line(&end.message),
         next,
     })
 }

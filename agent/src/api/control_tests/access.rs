@@ -183,3 +183,21 @@ async fn a_call_that_never_returns_is_recorded_with_its_arguments() {
         assert!(record.arguments.contains(field), "{record:?}");
     }
 }
+
+#[tokio::test]
+async fn a_check_of_a_long_commented_file_is_accepted_and_recorded() {
+    let (_, visits, _directory) = connect();
+    let mut client = ControlClient::new(Authorised::new(Hung, &visits));
+    let hba = format!("# {}\n", "a".repeat(150)).repeat(2_000);
+    let mut check = by_ann(wire::CheckSettingsRequest {
+        assignments: vec![assignment("postgres.hba", &hba)],
+    });
+    let visitor = check.extensions_mut().get_mut::<Visitor>().expect("a visitor");
+    visitor.caller.role = Role::Admin;
+    let record = tokio::select! {
+        result = client.check_settings(check) => panic!("{result:?}"),
+        record = first_record(&visits) => record,
+    };
+    assert_eq!(record.outcome, "started");
+    assert!(record.arguments.contains("postgres.hba"), "{record:?}");
+}

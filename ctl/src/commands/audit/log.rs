@@ -45,6 +45,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         most: args.last,
     };
     let mut lines = Vec::new();
+    let mut errors = Vec::new();
     for member in &cluster.members {
         let own = frame.session.only_with(member.peer.clone(), ANSWERS);
         let ask = async |mut client: Client| client.get_audit(asked).await;
@@ -53,12 +54,15 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 node: &member.name,
                 visit,
             })),
-            Err(failure) => eprintln!(
+            Err(failure) => errors.push(format!(
                 "could not read the audit log of node \"{}\": {}",
                 member.name,
                 failure.message()
-            ),
+            )),
         }
+    }
+    if !errors.is_empty() && errors.len() == cluster.members.len() {
+        return Err(Failure::refused("audit-unreadable", errors.join("\n  ")));
     }
     lines.sort_by_key(|line| line.visit.at_unix_ms);
     let skipped = lines.len().saturating_sub(args.last as usize);
@@ -67,6 +71,10 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             Format::Json => output::json_line(line)?,
             Format::Table => output::line(in_words(line))?,
         }
+    }
+    // Printed last, so that the records do not scroll the warnings away.
+    for error in errors {
+        eprintln!("warning: the output is incomplete: {}", limits::one_line(&error));
     }
     Ok(())
 }

@@ -142,7 +142,7 @@ fn print(done: &Done) -> Result<(), Failure> {
     let expiry = &done.expiry;
     output::line(format!("repository {}", done.repository))?;
     for kept in &expiry.verdict.kept {
-        output::line(format!("  keep    {}  {}", kept.backup, reasons(kept)))?;
+        output::one_line(format!("  keep    {}  {}", kept.backup, reasons(kept)))?;
     }
     for going in &expiry.going {
         let state = match (going.marked_ms, going.finished) {

@@ -200,14 +200,14 @@ fn finish(format: Format, status: &Status) -> Result<(), Failure> {
         "done" if format == Format::Json => Ok(()),
         "done" => output::line(format!(
             "{}: {} done; other sessions waited at most {} ms; schema {}",
-            rollout.name,
+            limits::one_line(&rollout.name),
             agent_core::units::counted(rollout.steps.len(), "step"),
             rollout.longest_stall_ms,
             rollout.fingerprint
         )),
         phase => Err(Failure::Refused {
             id: format!("rollout-{phase}"),
-            message: format!("rollout \"{}\" {phase}: {}", rollout.name, rollout.message),
+            message: format!("rollout {:?} {phase}: {}", rollout.name, rollout.message),
             next: match phase {
                 "failed" => "Fix the cause and run `pgctl ddl resume`, or run `pgctl ddl abort`.".to_owned(),
                 _ => "Check `pgctl ddl status`.".to_owned(),

@@ -41,7 +41,7 @@ pub struct Args {
     #[arg(long, requires = "reason")]
     force: bool,
     /// Reason for --force, recorded with the rollout
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", value_parser = limits::text_argument)]
     reason: Option<String>,
     #[command(flatten)]
     manner: Manner,
