@@ -11,8 +11,9 @@ use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::unistd::{Gid, Uid, User, getgrouplist, getgroups, setfsgid, setfsuid, setgid, setgroups, setuid};
 use std::ffi::CString;
-use std::fs::{self, File};
-use std::io;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -155,34 +156,59 @@ pub fn command(program: &Path, before: impl FnOnce(&mut Command)) -> Command {
     command
 }
 
+/// Opens a regular file, a directory or `/dev/null`. A FIFO or another device could block the caller indefinitely.
+fn open_ordinary(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> {
+    let flags = flags | libc::O_NONBLOCK | libc::O_NOCTTY;
+    let file = options.clone().custom_flags(flags).open(path)?;
+    let metadata = file.metadata()?;
+    let is_null = metadata.file_type().is_char_device() && metadata.rdev() == nix::sys::stat::makedev(1, 3);
+    if metadata.is_file() || metadata.is_dir() || is_null {
+        Ok(file)
+    } else {
+        Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"))
+    }
+}
+
 /// [`File::open`] in a [`scope`].
 pub fn open(path: impl AsRef<Path>) -> io::Result<File> {
-    scope(|| File::open(path))
+    scope(|| open_ordinary(path.as_ref(), File::options().read(true), 0))
 }
 
 /// [`File::create`] in a [`scope`].
 pub fn create(path: impl AsRef<Path>) -> io::Result<File> {
-    scope(|| File::create(path))
+    scope(|| {
+        open_ordinary(
+            path.as_ref(),
+            File::options().write(true).create(true).truncate(true),
+            0,
+        )
+    })
 }
 
 /// [`fs::read`] in a [`scope`].
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-    scope(|| fs::read(path))
+    let mut content = Vec::new();
+    open(path)?.read_to_end(&mut content)?;
+    Ok(content)
 }
 
 /// [`fs::read_to_string`] in a [`scope`].
 pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
-    scope(|| fs::read_to_string(path))
+    io::read_to_string(open(path)?)
 }
 
 /// [`fs::write`] in a [`scope`].
 pub fn write(path: impl AsRef<Path>, content: impl AsRef<[u8]>) -> io::Result<()> {
-    scope(|| fs::write(path, content))
+    create(path)?.write_all(content.as_ref())
 }
 
 /// [`fs::copy`] in a [`scope`].
 pub fn copy(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<u64> {
-    scope(|| fs::copy(from, to))
+    let mut source = open(from)?;
+    let mut target = create(to)?;
+    let permissions = source.metadata()?.permissions();
+    scope(|| target.set_permissions(permissions))?;
+    io::copy(&mut source, &mut target)
 }
 
 /// [`fs::rename`] in a [`scope`].

@@ -2,11 +2,11 @@
 //!
 //! The parent of a data directory may belong to root, and earlier releases left files owned by root. Each function
 //! first acts as the account. If permission is denied, root repeats the operation relative to an open parent directory,
-//! which it reaches without following a symbolic link of any other user.
+//! which either belongs to the account or is reached without following a symbolic link of any user but root.
 //!
 //! The last component of each path must be chosen by pgctl or by an administrator, never by the account.
 
-use crate::{account_to_switch_to, scope};
+use crate::{account_to_switch_to, open_ordinary, scope};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsRawFd;
@@ -16,9 +16,10 @@ use std::path::{Component, Path, PathBuf};
 const MAX_LINKS: u8 = 40;
 const LOST_AND_FOUND: &str = "lost+found";
 /// Root's programs read configuration or code from new directories here.
-const SYSTEM_DIRECTORIES: [&str; 12] = [
+const SYSTEM_DIRECTORIES: [&str; 17] = [
     "/bin",
     "/boot",
+    "/dev",
     "/etc",
     "/lib",
     "/lib64",
@@ -28,6 +29,10 @@ const SYSTEM_DIRECTORIES: [&str; 12] = [
     "/sbin",
     "/sys",
     "/usr",
+    "/var/lib/cloud",
+    "/var/lib/dpkg",
+    "/var/lib/polkit-1",
+    "/var/lib/systemd",
     "/var/spool",
 ];
 
@@ -128,7 +133,11 @@ fn in_parent<T>(path: &Path, work: impl FnOnce(&Path) -> io::Result<T>) -> io::R
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(ErrorKind::InvalidInput.into());
     };
-    let parent = Handle::resolve(parent)?;
+    // The final "." makes the kernel follow every link.
+    let parent = match scope(|| Handle::open(&parent.join("."))) {
+        Ok(handle) if handle.0.metadata()?.uid() == crate::uid() => handle,
+        _ => Handle::resolve(parent)?,
+    };
     work(&parent.path().join(name))
 }
 
@@ -189,7 +198,7 @@ pub fn provide_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Runs `work`, which creates directories at a `location` that the server chose, such as a tablespace's. Root does not
-/// help in system directories or hidden directories.
+/// help in system directories or hidden directories, or if `location` is shared like `/tmp` or belongs to another user.
 pub fn at_untrusted_location<T>(location: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let existing = location
         .ancestors()
@@ -202,7 +211,14 @@ pub fn at_untrusted_location<T>(location: &Path, work: impl FnOnce() -> io::Resu
             && !location.components().any(is_hidden)
             && !SYSTEM_DIRECTORIES.iter().any(|system| target.starts_with(system))
     });
-    if is_ordinary { work() } else { scope(work) }
+    let is_foreign = location
+        .metadata()
+        .is_ok_and(|found| found.mode() & libc::S_ISVTX != 0 || ![0, crate::uid()].contains(&found.uid()));
+    if is_ordinary && !is_foreign {
+        work()
+    } else {
+        scope(work)
+    }
 }
 
 /// Transfers root's files in a data directory to the account. Skips symbolic links and files with several hard links.
@@ -262,12 +278,12 @@ pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 
 /// Opens a file with additional `open(2)` flags. `options` must not truncate, because the file is checked afterward.
 pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> {
-    let open = |path: &Path, flags: i32| options.clone().custom_flags(flags).open(path);
+    let open = |path: &Path, flags: i32| open_ordinary(path, options, flags);
     attempt(
         path,
         |path| open(path, flags),
         |path| {
-            let file = open(path, flags | libc::O_NOFOLLOW | libc::O_NONBLOCK)?;
+            let file = open(path, flags | libc::O_NOFOLLOW)?;
             let metadata = file.metadata()?;
             if !metadata.is_file() || metadata.nlink() != 1 {
                 return Err(denied("not a regular file with one link"));
@@ -277,7 +293,7 @@ pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> 
     )
 }
 
-/// Reads a file of a fixed format. The caller must not copy or report the raw contents.
+/// Reads one of the server's standard files, whoever owns it. The caller must not report the raw contents.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     open(path.as_ref(), File::options().read(true), 0)?.read_to_end(&mut content)?;

@@ -56,6 +56,9 @@ fn parents_and_leftovers_owned_by_root_keep_working() -> io::Result<()> {
         fs::create_dir(data.join("old"))?;
         fs::write(data.join("old/probe"), "")?;
         managed::open(&data.join("old/probe"), File::options().write(true), 0)?;
+        fs::write(data.join("probe"), "")?;
+        os_account::symlink(data, data.join("link"))?;
+        managed::open(&data.join("link/probe"), File::options().write(true), 0)?;
         std::os::unix::fs::symlink(root, root.join("alias"))?;
         managed::rename(data, root.join("alias/aside"))?;
         managed::remove_dir_all(root.join("aside"))?;
@@ -89,6 +92,34 @@ fn programs_run_as_the_account() -> io::Result<()> {
     with_directories(|_, _| {
         let output = os_account::command(Path::new("id"), |_| {}).arg("-un").output()?;
         assert_eq!(output.stdout, b"nobody\n");
+        Ok(())
+    })
+}
+
+#[test]
+fn fifos_are_rejected_without_blocking() -> io::Result<()> {
+    with_directories(|_, data| {
+        let fifo = data.join("fifo");
+        os_account::scope(|| Ok(nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU)?))?;
+        assert!(os_account::read(&fifo).is_err());
+        assert!(os_account::write(&fifo, "").is_err());
+        assert!(os_account::copy(&fifo, data.join("copy")).is_err());
+        assert!(managed::read(&fifo).is_err());
+        Ok(())
+    })
+}
+
+#[test]
+fn the_server_cannot_claim_shared_or_foreign_directories() -> io::Result<()> {
+    with_directories(|root, _| {
+        for (name, owner, mode) in [("shared", 0, 0o1777), ("foreign", 1, 0o755)] {
+            let path = root.join(name);
+            fs::create_dir(&path)?;
+            fs::set_permissions(&path, Permissions::from_mode(mode))?;
+            std::os::unix::fs::chown(&path, Some(owner), None)?;
+            managed::at_untrusted_location(&path, || managed::provide_dir(&path))?;
+            assert_eq!(path.metadata()?.uid(), owner, "{name}");
+        }
         Ok(())
     })
 }

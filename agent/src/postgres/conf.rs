@@ -93,6 +93,7 @@ impl Instance {
     /// start, is safe there after [`flush_configuration`](Instance::flush_configuration).
     pub(super) fn put_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let data_dir = &self.config().data_dir;
+        super::hba_repair::restore_ownership(data_dir);
         let password = self.passfile_content(conf);
         durable_file::replace_at_once(&passfile(self.config()), &password, MODE)?;
         self.take_configuration_over()?;
@@ -262,7 +263,7 @@ impl Instance {
         format!(
             "*:*:*:{}:{}\n",
             escape(&credentials.replication_user),
-            escape(&credentials.replication_password)
+            escape(credentials.replication_password.expose())
         )
     }
 

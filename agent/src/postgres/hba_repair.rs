@@ -1,11 +1,35 @@
 //! Restores the agent's entries after configuration management has replaced the server's configuration files.
 
 use super::conf::INCLUDE_FILE;
-use super::{Instance, PgError, ServerConf, hba};
+use super::{Instance, PgError, ServerConf, durable_file, hba};
+use std::io::ErrorKind;
+use std::path::Path;
 use std::time::Duration;
 
 /// A file that changed more recently may still be half written.
 const SETTLED: Duration = Duration::from_secs(1);
+
+/// Replaces each standard configuration file that the server's account cannot read with a copy that it owns.
+/// A failure is left for the file's next reader to report.
+pub(super) fn restore_ownership(data_dir: &Path) {
+    for name in [
+        "postgresql.conf",
+        "postgresql.auto.conf",
+        "pg_hba.conf",
+        "pg_ident.conf",
+    ] {
+        let path = data_dir.join(name);
+        if os_account::open(&path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+            && let Ok(content) = os_account::managed::read(&path)
+            && durable_file::replace(&path, content, 0o600).is_ok()
+        {
+            tracing::warn!(
+                file = name,
+                "changed the owner of a configuration file that the server could not read"
+            );
+        }
+    }
+}
 
 impl Instance {
     /// The first configuration file of the running server that has lost the agent's lines.
@@ -21,7 +45,7 @@ impl Instance {
                     .map(|at| at.elapsed());
                 let settled = !matches!(age, Ok(Ok(age)) if age < SETTLED);
                 settled
-                    && os_account::read(&path).is_ok_and(|content| match *name {
+                    && os_account::managed::read(&path).is_ok_and(|content| match *name {
                         "postgresql.conf" => !String::from_utf8_lossy(&content).contains(INCLUDE_FILE),
                         _ => !hba::begins_with_block(&content),
                     })
@@ -41,6 +65,7 @@ impl Instance {
     /// If the files cannot be written, or no server runs.
     pub async fn restore_agent_lines(&self, conf: ServerConf) -> Result<(), PgError> {
         self.off_thread(move |instance| {
+            restore_ownership(instance.data_dir());
             // A reload without the include line would drop the synchronous set.
             instance.write_include_line()?;
             instance.write_access_rules(&conf)

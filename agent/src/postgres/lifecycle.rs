@@ -100,6 +100,7 @@ impl Instance {
         self.remove_stale_locks()?;
         self.prepare_socket_dir()?;
         self.note_wal_place()?;
+        super::hba_repair::restore_ownership(data_dir);
         self.clean_auto_conf(conf)?;
         self.refuse_rules_of_the_last_start()?;
         self.place_logical_slots()?;

@@ -235,7 +235,12 @@ fn is_hashed_crl(name: &str) -> bool {
 fn list(directory: &Path, wanted: fn(&str) -> bool) -> Result<Vec<String>, PgError> {
     let mut names = Vec::new();
     if directory.is_dir() {
-        for entry in fs::read_dir(directory).map_err(PgError::file("list", directory))? {
+        let entries = match fs::read_dir(directory) {
+            // The server cannot use this directory either.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(names),
+            entries => entries.map_err(PgError::file("list", directory))?,
+        };
+        for entry in entries {
             let name = entry.map_err(PgError::file("list", directory))?.file_name();
             names.extend(name.into_string().ok().filter(|name| wanted(name)));
         }
@@ -313,6 +318,7 @@ impl Instance {
             return Ok(());
         }
         let path = self.config().state_dir.join(SAVED);
+        super::hba_repair::restore_ownership(root);
         let files = os_account::scope(|| Ok(NodeFiles::collect(self.data_dir(), root)))
             .map_err(PgError::file("read", root))??;
         let text = serde_json::to_string(&files)

@@ -28,6 +28,7 @@ impl Instance {
         let instance = self.clone();
         let writing = tokio::task::spawn_blocking(move || {
             let conf = ServerConf::alone();
+            super::hba_repair::restore_ownership(instance.data_dir());
             instance.write_door(&conf)?;
             instance.write_access_rules(&conf)
         });

@@ -201,7 +201,7 @@ fn a_new_password_takes_effect() {
         let primary = bench.primary("n1", 2).await;
         let standby = bench.standby_of(&primary, "n2").await;
         let mut fresh = credentials();
-        fresh.replication_password = "a new one".to_owned();
+        fresh.replication_password = "a new one".into();
         primary.pg.set_credentials(fresh.clone());
         primary.pg.ensure_roles().await.unwrap();
         standby.pg.set_credentials(fresh);
@@ -343,4 +343,29 @@ fn programs_that_were_replaced_wait_for_a_restart() {
 
 fn bench_major(node: &Node) -> u32 {
     node.pg.version_num() / 10_000
+}
+
+#[test]
+fn configuration_files_private_to_root_do_not_prevent_a_start() {
+    let is_root = nix::unistd::Uid::effective().is_root();
+    if !test_support::require("root", is_root, "only root can change owners") {
+        return;
+    }
+    on_each_version(|bench| async move {
+        let node = bench.node("n1");
+        node.pg.initdb().await.unwrap();
+        for name in [
+            "postgresql.conf",
+            "postgresql.auto.conf",
+            "pg_hba.conf",
+            "pg_ident.conf",
+        ] {
+            let path = node.config.data_dir.join(name);
+            std::os::unix::fs::chown(&path, Some(0), Some(0)).unwrap();
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+        }
+        node.pg.start(&conf(None)).await.unwrap();
+        node.until_standby(|_| true).await;
+        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+    });
 }
