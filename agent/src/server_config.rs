@@ -41,9 +41,9 @@ pub fn credentials(state: &ClusterState) -> Credentials {
         let site = &following.site;
         return Credentials {
             replication_user: site.user.clone(),
-            replication_password: site.password.expose().to_owned(),
+            replication_password: site.password.clone(),
             rewind_user: site.user.clone(),
-            rewind_password: site.password.expose().to_owned(),
+            rewind_password: site.password.clone(),
             outside: site.tls.clone(),
         };
     }
@@ -51,9 +51,9 @@ pub fn credentials(state: &ClusterState) -> Credentials {
     Credentials {
         outside: BTreeMap::new(),
         replication_user: "pgctl_replication".to_owned(),
-        replication_password: secrets.replication_password.expose().to_owned(),
+        replication_password: secrets.replication_password.clone(),
         rewind_user: "pgctl_rewind".to_owned(),
-        rewind_password: secrets.rewind_password.expose().to_owned(),
+        rewind_password: secrets.rewind_password.clone(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Repositories that are not directories: what an operator says of a bucket or a container.
 
+use agent_core::redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ pub struct S3 {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key_id: Option<String>,
     #[serde(default, skip_serializing)]
-    pub secret_access_key: Option<String>,
+    pub secret_access_key: Option<Secret>,
 }
 
 /// A bucket of Google Cloud Storage.

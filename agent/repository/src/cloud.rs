@@ -44,7 +44,9 @@ fn amazon(s3: &crate::bucket::S3, within: Duration) -> Result<Arc<dyn ObjectStor
         builder = builder.with_endpoint(endpoint);
     }
     if let (Some(id), Some(secret)) = (&s3.access_key_id, &s3.secret_access_key) {
-        builder = builder.with_access_key_id(id).with_secret_access_key(secret);
+        builder = builder
+            .with_access_key_id(id)
+            .with_secret_access_key(secret.expose());
     }
     let store = builder.build().map_err(|error| error.to_string())?;
     Ok(below(store, &s3.prefix))

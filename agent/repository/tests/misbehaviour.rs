@@ -22,7 +22,7 @@ fn config(store: &ScriptedStore, name: &str) -> RepositoryConfig {
         region: Some("us-east-1".to_owned()),
         endpoint: Some(store.endpoint()),
         access_key_id: Some("test".to_owned()),
-        secret_access_key: Some("test".to_owned()),
+        secret_access_key: Some("test".into()),
     });
     config
 }

@@ -88,7 +88,7 @@ fn s3(endpoint: &str, bucket: &str) -> RepositoryConfig {
         region: Some("us-east-1".to_owned()),
         endpoint: Some(endpoint.to_owned()),
         access_key_id: Some("test".to_owned()),
-        secret_access_key: Some("test".to_owned()),
+        secret_access_key: Some("test".into()),
     });
     config
 }

@@ -4,7 +4,7 @@ use super::refusal;
 use crate::config::nearest;
 use crate::ports::ServerHere;
 use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
-use agent_core::redact::RedactedSettings;
+use agent_core::redact::{KEEP_SECRETS, RedactedSettings};
 use agent_core::timing::{Timing, TimingCheck};
 use agent_core::view::ClusterView;
 use proto::control as wire;
@@ -88,6 +88,9 @@ pub(super) fn assigned(state: &ClusterState, assignments: &[wire::Assignment]) -
     let mut changed = state.settings.clone();
     let mut problems = Vec::new();
     for wire::Assignment { key, value, unset } in assignments {
+        if key == KEEP_SECRETS {
+            continue;
+        }
         let done = match unset {
             true => changed.unassign(key),
             false => changed.assign(key, value),

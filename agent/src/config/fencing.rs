@@ -386,7 +386,7 @@ headers = { Authorization = "Bearer hunter2" }
     #[test]
     fn secrets_are_in_no_dump_and_in_no_log() {
         let loaded = read(THREE).expect("valid");
-        let dump = loaded.dump();
+        let dump = loaded.dump().replace(agent_core::redact::MASK, "x");
         assert!(
             !dump.contains("hunter2") && dump.contains("fence_ipmilan"),
             "{dump}"

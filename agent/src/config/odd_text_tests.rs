@@ -67,7 +67,7 @@ fn check(text: &str, environment: &[(String, String)]) -> Result<(), TestCaseErr
 
 fn is_dumped_as_it_is(loaded: &Loaded) -> Result<(), TestCaseError> {
     let dump = loaded.dump();
-    let again = parse("dump.toml", &dump, []);
+    let again = parse("dump.toml", &dump.replace(agent_core::redact::MASK, "x"), []);
     let again = again.map_err(|error| TestCaseError::fail(format!("{error}\n{dump}")))?;
     let (mut meant, mut read) = (loaded.config.clone(), again.config);
     if dump.contains(agent_core::redact::MASK) {

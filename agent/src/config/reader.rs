@@ -86,7 +86,14 @@ impl Reader {
 
     fn take_in(&mut self, key: String, value: Value) {
         if self.known.iter().any(|known| known.name == key) && !self.splits_further(&key, &value) {
-            self.values.insert(key, value);
+            let redacted = has_placeholder(&value);
+            self.values.insert(key.clone(), value);
+            if redacted {
+                self.problem(
+                    &key,
+                    "contains the placeholder <redacted>; specify the secret instead",
+                );
+            }
             return;
         }
         let prefix = format!("{key}.");
@@ -285,6 +292,15 @@ pub(super) fn scalar(value: &Value) -> Option<String> {
         ValueKind::U128(number) => Some(number.to_string()),
         ValueKind::Float(number) => Some(number.to_string()),
         ValueKind::Nil | ValueKind::Table(_) | ValueKind::Array(_) => None,
+    }
+}
+
+fn has_placeholder(value: &Value) -> bool {
+    match &value.kind {
+        ValueKind::String(text) => redact::has_placeholder(text),
+        ValueKind::Array(items) => items.iter().any(has_placeholder),
+        ValueKind::Table(fields) => fields.values().any(has_placeholder),
+        _ => false,
     }
 }
 

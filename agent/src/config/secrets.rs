@@ -20,12 +20,11 @@ pub(super) fn redact_value(name: &str, value: &mut Value) {
         Value::Array(words) if name.ends_with("command") => {
             let arguments: Vec<String> = words
                 .iter()
-                .skip(1)
                 .filter_map(Value::as_str)
                 .map(str::to_owned)
                 .collect();
-            words.truncate(1);
-            words.extend(redact::arguments(&arguments).into_iter().map(Value::String));
+            words.clear();
+            words.extend(redact::arguments(name, &arguments).into_iter().map(Value::String));
         }
         Value::Array(items) => items.iter_mut().for_each(|item| redact_value(name, item)),
         Value::Table(fields) => {
@@ -128,10 +127,10 @@ parameters = { "app.jwt_secret" = "MARKER", ssl_passphrase_command = "echo MARKE
 [poolers]
 pgbouncer = ["host=a user=u password=MARKER"]
 [hooks]
-run = [{ on = ["promotion"], command = ["/bin/notify", "MARKER"] }]
+run = [{ on = ["promotion"], command = ["/bin/notify", "--token", "MARKER"] }]
 [fencing]
 devices = [
-  { node = "n1", command = ["/bin/off", "-P", "MARKER"] },
+  { node = "n1", command = ["/bin/ipmitool", "-P", "MARKER"] },
   { node = "n2", http = { url = "http://pdu/off?token=MARKER", status_url = "http://pdu/?key=MARKER" } },
 ]
 [[archive.repositories]]
@@ -160,6 +159,20 @@ key_file = "/keys/repository"
             let error = parse("node.toml", &PLANTED.replace(from, to), []).unwrap_err();
             assert!(!error.to_string().contains("MARKER"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_placeholder_is_refused() {
+        let text = PLANTED.replace("ldapbindpasswd=MARKER", "ldapbindpasswd=<redacted:7.2>");
+        let error = parse("node.toml", &text, []).unwrap_err();
+        assert!(error.to_string().contains("placeholder"), "{error}");
+    }
+
+    #[test]
+    fn the_dump_keeps_harmless_arguments() {
+        let text = PLANTED.replace("--token", "--channel");
+        let dump = parse("node.toml", &text, []).unwrap().dump();
+        assert_eq!(dump.matches("MARKER").count(), 1, "{dump}");
     }
 
     #[test]

@@ -227,7 +227,11 @@ async fn run(hook: &Hook, event: &Told, consensus: &dyn Consensus) -> Result<(),
     if output.status.success() {
         return Ok(());
     }
-    let said = redact::program_output(&String::from_utf8_lossy(&output.stderr), &hook.arguments);
+    let said = redact::program_output(
+        &String::from_utf8_lossy(&output.stderr),
+        &hook.program,
+        &hook.arguments,
+    );
     let last = said
         .lines()
         .rfind(|line| !line.trim().is_empty())

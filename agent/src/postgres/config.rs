@@ -4,6 +4,7 @@ use super::PgError;
 use crate::ports::WalCommands;
 use agent_core::cluster::ServerSettings;
 use agent_core::pg::{Lsn, Position};
+use agent_core::redact::Secret;
 use agent_core::view::Upstream;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -128,10 +129,10 @@ impl InstanceConfig {
 pub struct Credentials {
     /// Streams WAL and takes base backups.
     pub replication_user: String,
-    pub replication_password: String,
+    pub replication_password: Secret,
     /// Reads files of a source for `pg_rewind`.
     pub rewind_user: String,
-    pub rewind_password: String,
+    pub rewind_password: Secret,
     /// What connections to another site say about TLS, by libpq's keywords.
     pub outside: BTreeMap<String, String>,
 }

@@ -65,7 +65,7 @@ impl Instance {
             .map_err(|error| Answer::Unreachable {
                 why: error.to_string(),
             })?;
-        let mut upstream = Walsender::connect(target, &credentials.replication_password)
+        let mut upstream = Walsender::connect(target, credentials.replication_password.expose())
             .await
             .map_err(refused)?;
         let told = upstream.row("IDENTIFY_SYSTEM").await.map_err(refused)?;

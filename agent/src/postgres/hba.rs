@@ -157,9 +157,9 @@ mod tests {
     fn the_agents_way_in_comes_before_the_operators_rules() {
         let credentials = Credentials {
             replication_user: "all".to_owned(),
-            replication_password: "x".to_owned(),
+            replication_password: "x".into(),
             rewind_user: "rewind".to_owned(),
-            rewind_password: "y".to_owned(),
+            rewind_password: "y".into(),
             outside: std::collections::BTreeMap::new(),
         };
         let rules = rules(

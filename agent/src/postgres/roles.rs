@@ -32,12 +32,12 @@ impl Instance {
             &session,
             replication,
             "REPLICATION",
-            &credentials.replication_password,
+            credentials.replication_password.expose(),
             &self.config().superuser,
         )
         .await?;
         if rewind != replication {
-            let password = &credentials.rewind_password;
+            let password = credentials.rewind_password.expose();
             ensure_role(&session, rewind, "", password, &self.config().superuser).await?;
         }
         let mut grants: Vec<String> = REWIND_FUNCTIONS

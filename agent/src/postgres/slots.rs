@@ -109,7 +109,10 @@ impl Instance {
             address => address,
         };
         let credentials = self.credentials();
-        let (user, password) = (&credentials.replication_user, &credentials.replication_password);
+        let (user, password) = (
+            &credentials.replication_user,
+            credentials.replication_password.expose(),
+        );
         let told = async {
             let target = pg_client::Target::tcp(host, config.port, user);
             let server = Walsender::connect(target, password).await?;

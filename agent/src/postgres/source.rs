@@ -120,7 +120,7 @@ impl Instance {
         let target = self
             .upstream_target(from, &credentials.rewind_user)
             .await?
-            .with("password", &credentials.rewind_password)
+            .with("password", credentials.rewind_password.expose())
             .with("dbname", self.database())
             .with("application_name", "pgctl-agent");
         let to = format!("{}:{}", from.host, from.port);

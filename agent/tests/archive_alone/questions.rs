@@ -234,7 +234,7 @@ fn unresponsive_store() -> (TcpListener, RepositoryConfig) {
         region: Some("us-east-1".to_owned()),
         endpoint: Some(format!("http://{}", hung.local_addr().expect("a port"))),
         access_key_id: Some("test".to_owned()),
-        secret_access_key: Some("test".to_owned()),
+        secret_access_key: Some("test".into()),
     });
     (hung, far)
 }

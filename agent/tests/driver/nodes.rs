@@ -245,9 +245,9 @@ fn start_node(
     }
     let credentials = Credentials {
         replication_user: "pgctl_replication".to_owned(),
-        replication_password: place.secrets.replication_password.expose().to_owned(),
+        replication_password: place.secrets.replication_password.clone(),
         rewind_user: "pgctl_rewind".to_owned(),
-        rewind_password: place.secrets.rewind_password.expose().to_owned(),
+        rewind_password: place.secrets.rewind_password.clone(),
         outside: std::collections::BTreeMap::new(),
     };
     let instance = Instance::open(config, credentials).expect("an instance");

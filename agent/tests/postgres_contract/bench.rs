@@ -68,9 +68,9 @@ pub fn on_each_version<F: Future<Output = ()>>(test: impl Fn(Bench) -> F) {
 pub fn credentials() -> Credentials {
     Credentials {
         replication_user: "pgctl_replication".to_owned(),
-        replication_password: "it's a \\ se:cret".to_owned(),
+        replication_password: "it's a \\ se:cret".into(),
         rewind_user: "pgctl_rewind".to_owned(),
-        rewind_password: "another 'one'".to_owned(),
+        rewind_password: "another 'one'".into(),
         outside: std::collections::BTreeMap::new(),
     }
 }

@@ -135,7 +135,7 @@ fn an_interrupted_copy_or_initdb_leaves_nothing_in_the_way() {
         );
         assert_eq!(node.pg.observe().await.server, Server::NoData);
         let mut wrong = crate::bench::credentials();
-        wrong.replication_password = "wrong".to_owned();
+        wrong.replication_password = "wrong".into();
         node.pg.set_credentials(wrong);
         let error = node.pg.base_backup(&from, |_, _| {}).await.unwrap_err();
         assert!(error.to_string().contains("password"), "{error}");

@@ -146,7 +146,7 @@ fn a_rewind_is_refused_where_it_cannot_work() {
         assert!(old.pg.observe().await.trouble.is_some());
 
         let mut wrong = crate::bench::credentials();
-        wrong.rewind_password = "wrong".to_owned();
+        wrong.rewind_password = "wrong".into();
         let imposter = Instance::open(old.config.clone(), wrong).unwrap();
         let error = imposter.rewind(&stranger.upstream("n1")).await.unwrap_err();
         assert!(error.to_string().contains("password"), "{error}");

@@ -8,6 +8,7 @@ use super::Frame;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
+use agent_core::redact;
 use agent_core::schedule::Schedule;
 use clap::Subcommand;
 use proto::control::{Assignment, ChangeSettingsRequest, GetSettingsRequest, Settings};
@@ -154,7 +155,14 @@ pub(super) async fn read(frame: &Frame) -> Result<Settings, Failure> {
     frame.session.call(Intent::Read, ask).await
 }
 
-async fn change(frame: &Frame, version: u64, assignments: Vec<Assignment>) -> Result<Settings, Failure> {
+async fn change(frame: &Frame, version: u64, mut assignments: Vec<Assignment>) -> Result<Settings, Failure> {
+    if assignments.iter().any(|one| redact::has_placeholder(&one.value)) {
+        assignments.push(Assignment {
+            key: redact::KEEP_SECRETS.to_owned(),
+            value: "on".to_owned(),
+            unset: false,
+        });
+    }
     let request = ChangeSettingsRequest {
         request: Session::request_id(),
         version,

@@ -17,9 +17,14 @@ pub use settings::{RedactedSettings, UnknownSecret};
 use crate::cluster::SETTING_KEYS;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::path::Path;
 
 /// Replaces a secret in output.
 pub const MASK: &str = "<redacted>";
+
+/// The key of an extra assignment that clients send with placeholders. Older agents, which would store a placeholder
+/// literally, reject the request because they do not know this key.
+pub const KEEP_SECRETS: &str = "keep_redacted_secrets";
 
 /// A password. It has no `Display`, and `Debug` hides it. Serialization keeps it, for the Raft log.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,10 +75,30 @@ pub fn sql(input: &str) -> String {
     scan::replace(input, scan::sql(input), MASK)
 }
 
-/// The arguments of a program. Any of them can be a secret, so only the leading flags and paths remain.
+/// Whether `input` contains a placeholder for a secret.
 #[must_use]
-pub fn arguments(words: &[String]) -> Vec<String> {
-    let public = scan::public_arguments(words.iter().map(String::as_str));
+pub fn has_placeholder(input: &str) -> bool {
+    input
+        .match_indices(scan::PLACEHOLDER)
+        .any(|(at, _)| scan::placeholder_len(&input[at..]).is_some())
+}
+
+/// The number of words before the first one with a secret.
+fn public_words(name: &str, words: &[String]) -> usize {
+    let public = scan::command(name, &words.join(" "));
+    let mut next = 0;
+    let secret = words.iter().position(|word| {
+        let end = next + word.len();
+        next = end + 1;
+        end > public
+    });
+    secret.unwrap_or(words.len())
+}
+
+/// The program and arguments in setting `name`, hidden from the first secret on.
+#[must_use]
+pub fn arguments(name: &str, words: &[String]) -> Vec<String> {
+    let public = public_words(name, words);
     let mut shown = words[..public].to_vec();
     shown.resize(words.len(), MASK.to_owned());
     shown
@@ -81,12 +106,15 @@ pub fn arguments(words: &[String]) -> Vec<String> {
 
 /// The output of a program, which may repeat its `arguments`. Short arguments remain: they also occur by chance.
 #[must_use]
-pub fn program_output(output: &str, arguments: &[String]) -> String {
-    let public = scan::public_arguments(arguments.iter().map(String::as_str));
-    let values = arguments[public..].iter().map(|word| match word.split_once('=') {
-        Some((flag, value)) if flag.starts_with('-') => value,
-        _ => word.as_str(),
-    });
+pub fn program_output(output: &str, program: &Path, arguments: &[String]) -> String {
+    let mut words = vec![program.display().to_string()];
+    words.extend_from_slice(arguments);
+    let values = words[public_words("", &words)..]
+        .iter()
+        .map(|word| match word.split_once('=') {
+            Some((flag, value)) if flag.starts_with('-') => value,
+            _ => word.as_str(),
+        });
     let values = values.filter(|value| value.len() >= 6);
     text(&values.fold(output.to_owned(), |output, value| output.replace(value, MASK)))
 }

@@ -22,7 +22,14 @@ pub fn is_secret_name(name: &str) -> bool {
     const WORDS: [&str; 11] = [
         "pass", "pw", "pwd", "key", "keys", "salt", "pepper", "jwt", "sig", "cookie", "webhook",
     ];
-    const PUBLIC_ENDINGS: [&str; 5] = ["file", "_path", "_dir", "_length", "password_encryption"];
+    const PUBLIC_ENDINGS: [&str; 6] = [
+        "file",
+        "_variable",
+        "_path",
+        "_dir",
+        "_length",
+        "password_encryption",
+    ];
     let name = name.to_ascii_lowercase();
     if name == "key" || name == "sslkey" || PUBLIC_ENDINGS.iter().any(|ending| name.ends_with(ending)) {
         return false;
@@ -66,10 +73,10 @@ pub(super) fn setting(name: &str, value: &str) -> Spans {
     let name = name.to_ascii_lowercase();
     if matches!(value, "on" | "off" | "true" | "false") {
         Spans::new()
+    } else if name.ends_with("_command") {
+        rest_from(command(&name, value), value)
     } else if is_secret_name(&name) {
         rest_from(0, value)
-    } else if name.ends_with("_command") {
-        command(value)
     } else if matches!(name.as_str(), "sql" | "undo") || name.ends_with("_sql") {
         sql(value)
     } else {
@@ -79,46 +86,59 @@ pub(super) fn setting(name: &str, value: &str) -> Spans {
 
 pub(super) fn sql(input: &str) -> Spans {
     let lower = input.to_ascii_lowercase();
-    let sensitive = ["://", "crypt", "user mapping"]
-        .iter()
-        .any(|part| lower.contains(part))
-        || lower.split(|c| !is_name_char(c)).any(is_secret_name);
+    let sensitive = ["crypt", "user mapping"].iter().any(|part| lower.contains(part))
+        || lower.split(|c| !is_name_char(c)).any(is_secret_name)
+        || !text(input).is_empty();
     match input.find(['\'', '$']) {
         Some(start) if sensitive => rest_from(start, input),
         _ => Spans::new(),
     }
 }
 
-fn is_plain(word: &str) -> bool {
-    word.chars().all(|c| is_name_char(c) || "/%!&|;<>".contains(c))
-}
+/// Programs, by the start of their names, and their short options that take a password.
+const PASSWORD_OPTIONS: [(&str, &str); 8] = [
+    ("sshpass", "-p"),
+    ("fence_", "-p"),
+    ("ipmi", "-p"),
+    ("ipmi", "-P"),
+    ("openssl", "-k"),
+    ("openssl", "-K"),
+    ("lftp", "-u"),
+    ("snmp", "-c"),
+];
 
-/// How many leading arguments are flags, paths or shell operators.
-pub(super) fn public_arguments<'a>(words: impl Iterator<Item = &'a str>) -> usize {
-    let mut count = 0;
-    for word in words {
-        let harmless = word.len() <= 2 || word.starts_with(['/', '%']) || word.starts_with("--");
-        if !harmless || !is_plain(word) {
-            break;
+/// The length of the command in setting `name` up to its first secret. Only a shell could tell where that ends.
+pub(super) fn command(name: &str, input: &str) -> usize {
+    let end = text(input).first().map_or(input.len(), |span| span.start);
+    let (mut at, mut previous) = (0, "");
+    let mut options: Vec<&str> = Vec::new();
+    for piece in input[..end].split_inclusive(char::is_whitespace) {
+        let word = piece.trim().trim_matches(['"', '\'']);
+        let program = word.rsplit('/').next().unwrap_or(word);
+        let (flag, value) = word.split_once('=').unwrap_or((previous, word));
+        let is_login = matches!(flag, "-u" | "--user") && value.contains(':');
+        let is_webhook = word.contains("://hooks.") || (word.contains("://") && word.contains("webhook"));
+        let is_attached = options
+            .iter()
+            .any(|option| word != *option && word.starts_with(*option));
+        if is_login || is_webhook || is_attached {
+            return at;
         }
-        count += 1;
-        if word.eq_ignore_ascii_case("-p") || (word.starts_with('-') && is_secret_name(word)) {
-            break;
+        at += piece.len();
+        let is_label = (word.starts_with('-') && !word.starts_with("--no-")) || word.ends_with(':');
+        if (is_label && !word.contains(['=', '/']) && is_secret_name(word))
+            || options.contains(&word)
+            || (matches!(program, "echo" | "printf") && (is_secret_name(name) || input.contains(" | ")))
+        {
+            return at;
         }
+        let known = PASSWORD_OPTIONS
+            .iter()
+            .filter(|(start, _)| program.starts_with(*start));
+        options.extend(known.map(|(_, option)| *option));
+        previous = word;
     }
-    count
-}
-
-fn command(input: &str) -> Spans {
-    let mut words = input.split(' ');
-    let public = match words.next() {
-        Some(program) if is_plain(program) => 1 + public_arguments(words),
-        _ => 0,
-    };
-    rest_from(
-        input.split(' ').take(public).map(|word| word.len() + 1).sum(),
-        input,
-    )
+    end
 }
 
 pub(super) fn text(input: &str) -> Spans {

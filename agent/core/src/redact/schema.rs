@@ -1,6 +1,6 @@
 //! Redaction of `pg_dump --schema-only` output.
 
-use super::MASK;
+use super::{MASK, scan};
 
 /// Statements whose options hold credentials for other servers.
 const STATEMENTS: [&str; 4] = [
@@ -10,12 +10,13 @@ const STATEMENTS: [&str; 4] = [
     "CREATE FOREIGN ",
 ];
 
-/// Hides the options of foreign objects and the connection strings of subscriptions. The result is valid SQL.
+/// Hides the secret options of foreign objects and the connection strings of subscriptions. The result is valid SQL.
 /// Defaults, views and functions remain exact, because rollout plans copy them.
 #[must_use]
 pub fn schema_dump(dump: &str) -> String {
     let mut output = String::with_capacity(dump.len());
     let (mut rest, mut foreign, mut hiding) = (dump, false, false);
+    let mut option = "";
     while !rest.is_empty() {
         foreign |= STATEMENTS.iter().any(|start| rest.starts_with(start));
         let (token, after) = rest.split_at(token_len(rest).unwrap_or(rest.len()));
@@ -24,15 +25,25 @@ pub fn schema_dump(dump: &str) -> String {
             "OPTIONS" | "CONNECTION" => hiding = foreign,
             _ => {}
         }
-        if !hiding || !token.starts_with('\'') {
-            output.push_str(token);
-        } else if !after.starts_with('\'') {
-            // A constant with doubled quotes is several tokens.
+        if hiding && token.starts_with('\'') && is_secret(option, token.trim_matches('\'')) {
             output.extend(["'", MASK, "'"]);
+        } else {
+            output.push_str(token);
+        }
+        if !token.trim().is_empty() {
+            option = token.trim_matches('"');
         }
         rest = after;
     }
     output
+}
+
+fn is_secret(option: &str, value: &str) -> bool {
+    match option {
+        "CONNECTION" => true,
+        "program" => scan::command(option, value) < value.len(),
+        _ => !scan::setting(option, value).is_empty(),
+    }
 }
 
 /// `None` if the token is unterminated. `pg_dump` doubles quotes and never escapes them with a backslash.
@@ -40,7 +51,14 @@ fn token_len(rest: &str) -> Option<usize> {
     let enclosed = |mark: &str| rest[mark.len()..].find(mark).map(|inner| inner + 2 * mark.len());
     let ends_word = |c: char| !c.is_ascii_alphanumeric() && c != '_';
     match rest.chars().next()? {
-        '\'' | '"' => enclosed(&rest[..1]),
+        '"' => enclosed("\""),
+        '\'' => {
+            let mut end = 0;
+            while rest[end..].starts_with('\'') {
+                end += rest[end + 1..].find('\'')? + 2;
+            }
+            Some(end)
+        }
         '-' if rest.starts_with("--") => rest.find('\n'),
         '$' => {
             let end = 1 + rest[1..].find(ends_word)?;

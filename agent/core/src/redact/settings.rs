@@ -81,7 +81,7 @@ impl RedactedSettings {
     /// A placeholder is ambiguous, or is in a place that could disclose its secret.
     pub fn restore(&self, settings: &mut Settings) -> Result<(), UnknownSecret> {
         for (key, value) in settings.named() {
-            if !value.contains(PLACEHOLDER) {
+            if !super::has_placeholder(&value) {
                 continue;
             }
             let unknown = || UnknownSecret { key: key.clone() };
@@ -89,6 +89,11 @@ impl RedactedSettings {
                 .into_iter()
                 .map(|entry| self.restore_entry(&key, entry))
                 .collect();
+            // A placeholder that an older agent stored must not block changes to other settings.
+            let current = self.versions.last().and_then(|(_, values)| values.get(&key));
+            if restored.is_none() && current == Some(&value) {
+                continue;
+            }
             let restored = restored.ok_or_else(unknown)?.join("\n");
             settings.assign(&key, &restored).map_err(|_| unknown())?;
         }

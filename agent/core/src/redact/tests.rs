@@ -3,7 +3,16 @@ use crate::cluster::Settings;
 use proptest::prelude::*;
 
 const HBA: &str = "postgres.hba";
-const PLANTED: [(&str, &str); 15] = [
+const PLANTED: [(&str, &str); 18] = [
+    ("postgres.parameters.archive_command", "curl -u a:MARKER -T %p a"),
+    (
+        "postgres.parameters.archive_command",
+        "curl -H 'Authorization: Bearer MARKER' a",
+    ),
+    (
+        "postgres.parameters.archive_command",
+        "gpg --passphrase MARKER -c %p",
+    ),
     (HBA, "host all all all ldap ldapbindpasswd=MARKER ldapserver=a"),
     (HBA, "host all all all ldap ldapbindpasswd=\"a \"\" MARKER\""),
     (HBA, "host all all all ldap \"ldapbindpasswd=a MARKER\""),
@@ -30,7 +39,10 @@ const PLANTED: [(&str, &str); 15] = [
         "postgres.parameters.archive_command",
         "sshpass -p /MARKER scp %p a:; echo MARKER",
     ),
-    ("postgres.parameters.restore_command", "X=MARKER fetch %f %p"),
+    (
+        "postgres.parameters.restore_command",
+        "AWS_SECRET_ACCESS_KEY=MARKER fetch %f %p",
+    ),
     ("postgres.parameters.ssl_passphrase_command", "echo MARKER"),
     ("drill_sql", "SELECT dblink('password=''a MARKER''', 'SELECT 1')"),
     ("drill_sql", "ALTER ROLE a PASSWORD /* new */ $x$MARKER$x$"),
@@ -82,6 +94,12 @@ fn ordinary_values_remain() {
         ("password_encryption", "scram-sha-256"),
         ("ssl_key_file", "server.key"),
         ("archive_command", "test ! -f /wal/%f && cp %p /wal/%f"),
+        ("archive_command", "wal-g wal-push %p"),
+        ("archive_command", "mkdir -p /a && cp -p \"%p\" /a/%f"),
+        ("archive_command", "pgbackrest --stanza=x archive-push %p"),
+        ("restore_command", "AWS_PROFILE=a aws s3 cp s3://b/%f %p"),
+        ("ssl_passphrase_command", "cat /etc/passphrase"),
+        ("sql", "UPDATE t SET url = 'https://example.com'"),
         ("sql", "CREATE TABLE t (a text PRIMARY KEY DEFAULT 'a')"),
     ] {
         assert_eq!(setting(key, value), value);
@@ -124,6 +142,7 @@ fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
 fn a_schema_dump_loses_only_the_credentials() {
     let dump = "-- Name: it's\nCREATE FUNCTION f() RETURNS text AS $_$ ' $1 $_$;\n\
         CREATE USER MAPPING FOR \"a'\" SERVER s OPTIONS (\n    password 'a'';b'\n);\n\
+        CREATE SERVER s FOREIGN DATA WRAPPER w OPTIONS (host 'a', fetch_size '10');\n\
         CREATE SUBSCRIPTION s CONNECTION 'a'';b' PUBLICATION p;\n\
         CREATE TABLE t (password text DEFAULT 'none');\n";
     assert_eq!(schema_dump(dump), dump.replace("a'';b", MASK));
@@ -137,7 +156,11 @@ fn messages_do_not_repeat_secrets() {
     for output in [
         server_log(log),
         record("step 1 (ALTER ROLE a PASSWORD 'a MARKER...) cannot be reverted"),
-        program_output("MARKER was refused", &["--login=MARKER".to_owned()]),
+        program_output(
+            "MARKER was refused",
+            Path::new("/bin/off"),
+            &["--token=MARKER".to_owned()],
+        ),
         format!(
             "{:?}",
             rejected_line("app.secret = a MARKER", "syntax error near token \"MARKER\"")
@@ -146,6 +169,13 @@ fn messages_do_not_repeat_secrets() {
     ] {
         assert!(output.contains(MASK) && !output.contains("MARKER"), "{output}");
     }
+}
+
+#[test]
+fn a_stored_placeholder_does_not_block_other_changes() {
+    let mut settings = version(9, "postgres.parameters.app.secret", "<redacted:1.1>");
+    let view = RedactedSettings::new([&settings]);
+    assert_eq!(view.restore(&mut settings), Ok(()));
 }
 
 proptest! {

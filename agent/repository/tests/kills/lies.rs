@@ -186,7 +186,7 @@ mod bucket {
             region: Some("us-east-1".to_owned()),
             endpoint: Some(store.endpoint()),
             access_key_id: Some("test".to_owned()),
-            secret_access_key: Some("test".to_owned()),
+            secret_access_key: Some("test".into()),
         });
         config
     }

@@ -118,7 +118,10 @@ async fn run(
         .filter(|(name, _)| is_secret(name))
         .map(|(_, value)| value.as_str());
     let output = excerpt::excerpt(&output, secrets);
-    Ok((status, agent_core::redact::program_output(&output, arguments)))
+    Ok((
+        status,
+        agent_core::redact::program_output(&output, program, arguments),
+    ))
 }
 
 async fn read(from: Option<impl AsyncRead + Unpin>) -> Vec<u8> {

@@ -1,8 +1,8 @@
 //! Secrets reach PostgreSQL, and appear in no output.
 
-use crate::scene::in_sync;
+use crate::scene::{RECOVERY, in_sync};
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, Lab, sql};
+use lab::{Cluster, Lab, sql, wait_until};
 use serde_json::Value;
 use std::fs::{File, Permissions, read_to_string};
 use std::os::unix::fs::PermissionsExt;
@@ -10,13 +10,49 @@ use std::os::unix::fs::PermissionsExt;
 /// No client matches this entry, so the server never contacts the address.
 const ENTRY: &str = "host all nobody 127.0.0.1/32 radius radiusservers=127.0.0.1 radiussecrets=MARKER";
 
+const HOOK: &str = r#"
+[[run]]
+on = ["promotion"]
+command = ["/bin/sh", "-c", "echo rejected $1 >&2; exit 1", "--token", "MARKER"]
+tries = 1
+"#;
+
+async fn run_hook_and_rollout(lab: &Lab, cluster: &Cluster) -> Result<()> {
+    wait_until("the hook's failure is an event", RECOVERY, || async {
+        let events = cluster.pgctl_ok(&["events"]).await?;
+        ensure!(events.contains("rejected <redacted>"), "{events}");
+        Ok(())
+    })
+    .await?;
+    let primary = cluster.node(&cluster.primary().await?).pg_address()?;
+    sql::query(primary, "CREATE ROLE app LOGIN").await?;
+    sql::query(primary, "GRANT CREATE ON SCHEMA public TO app").await?;
+    let script = lab.dir().join("change.sql").display().to_string();
+    std::fs::write(
+        &script,
+        "CREATE TABLE planted (dsn text DEFAULT 'password=MARKER');",
+    )?;
+    // This command prints the user's own script.
+    cluster
+        .pgctl_ok(&["ddl", "apply", "--yes", "--database", "postgres", &script])
+        .await?;
+    let stored = sql::value(primary, "INSERT INTO planted DEFAULT VALUES RETURNING dsn").await?;
+    assert_eq!(stored, "password=MARKER");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "redaction")
         .parameter("primary_conninfo", "password=MARKER")
+        .rollout_role("app")
         .build()?;
+    for name in cluster.names() {
+        cluster.node_mut(&name).config.hooks = HOOK.parse()?;
+    }
     in_sync(&mut cluster).await?;
+    run_hook_and_rollout(&lab, &cluster).await?;
     let hba = format!("postgres.hba={ENTRY}1\n{ENTRY}2");
     let mut output = cluster
         .pgctl_ok(&[
@@ -27,7 +63,7 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
             &hba,
             "postgres.app.jwt_secret=MARKER1",
             "postgres.app.source=postgres://u:MARKER@source/db",
-            "postgres.archive_cleanup_command=true MARKER",
+            "postgres.archive_cleanup_command=true --token MARKER",
             "drill_sql=SELECT 'password=MARKER'",
         ])
         .await?;
@@ -70,6 +106,8 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
         "audit log",
         "status",
         "explain",
+        "ddl status",
+        "ddl history",
     ] {
         let arguments: Vec<&str> = command.split(' ').chain(["-o", "json"]).collect();
         let done = cluster.pgctl(&arguments).await?;
