@@ -1,4 +1,4 @@
-//! What the janitor finds.
+//! What the janitor finds, and what a schema dump hides.
 
 use super::mortal::{Fate, MortalSeat};
 use super::stage::Stage;
@@ -6,7 +6,7 @@ use crate::bench::on_each_version;
 use agent::rollout::{RolloutService, Rollouts};
 use agent_core::ids::NodeId;
 use proto::rollout::rollout_client::RolloutClient;
-use proto::rollout::{JanitorRequest, Leftover};
+use proto::rollout::{JanitorRequest, Leftover, SchemaRequest};
 use std::sync::Arc;
 
 async fn janitor(stage: &Stage, repair: bool) -> Vec<Leftover> {
@@ -83,5 +83,36 @@ fn invalid_indexes_are_found_where_nobody_looks() {
             .map(|it| it.object)
             .collect();
         assert_eq!(left, ["public.parts_x"]);
+    });
+}
+
+#[test]
+fn a_schema_dump_has_no_password() {
+    on_each_version(|bench| async move {
+        let stage = Stage::set(&bench).await;
+        stage.reset().await;
+        let planted = "CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w OPTIONS (host 'far'); \
+                       CREATE USER MAPPING FOR app SERVER s OPTIONS (password 'it''s MARKER')";
+        stage.visitor().ask(planted).await;
+        let visitor = stage.visitor();
+        let seat = MortalSeat {
+            node: NodeId(1),
+            group: visitor.group.clone(),
+            fate: Fate::none(),
+        };
+        let epoch = visitor.group.state.borrow().epoch;
+        let rollouts = Rollouts::new(Arc::new(seat), Some(Arc::new(visitor.server)), move || {
+            Some(epoch)
+        });
+        let mut client = RolloutClient::new(RolloutService::server(rollouts));
+        let request = SchemaRequest {
+            database: super::stage::DATABASE.to_owned(),
+        };
+        let dump = client.schema(request).await.unwrap().into_inner().dump;
+        assert!(
+            dump.contains("host 'far'") && dump.contains("password '<redacted>'"),
+            "{dump}"
+        );
+        assert!(!dump.contains("MARKER"), "{dump}");
     });
 }
