@@ -4,7 +4,8 @@ use super::refusal;
 use crate::config::{HostPort, nearest};
 use crate::ports::{Consensus, Overview};
 use agent_core::cluster::{
-    Applied, ClusterState, FailoverRisk, MemberKind, SyncRule, Unfit, choose_target, fit_for_switchover, keeps_all_slots,
+    Applied, ClusterState, FailoverRisk, MemberKind, SyncRule, Unfit, choose_target, fit_for_switchover,
+    keeps_all_slots,
 };
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::units::{Size, Span};

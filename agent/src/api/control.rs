@@ -81,7 +81,8 @@ impl Control for ControlService {
         let (from, to) = match joined {
             Some((from, to)) => (Some(from), to),
             None => {
-                let to = switchover_target(self.consensus.as_ref(), self.overview.as_ref(), &to, lose_slots).await?;
+                let to = switchover_target(self.consensus.as_ref(), self.overview.as_ref(), &to, lose_slots)
+                    .await?;
                 self.propose(Command::StartSwitchover {
                     request: request.clone(),
                     to,

@@ -47,7 +47,7 @@ impl Instance {
             .arg("--checkpoint=fast")
             .arg("--no-password")
             .arg("--progress")
-            .env("PGPASSWORD", credentials.replication_password.expose());
+            .env("PGPASSWORD", credentials.replication_password.expose().to_owned());
         let program = mappings.into_iter().fold(program, Program::arg);
         self.run(program, move |line| match parse_progress(line) {
             Some((done, total)) => {

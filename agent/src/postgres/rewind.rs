@@ -106,7 +106,7 @@ impl Instance {
             .arg(data_dir)
             .arg(format!("--source-server={source}"))
             .arg("--progress")
-            .env("PGPASSWORD", credentials.rewind_password.expose());
+            .env("PGPASSWORD", credentials.rewind_password.expose().to_owned());
         if self.fetches_target_wal()? {
             program = program.arg("--restore-target-wal");
         }

@@ -22,7 +22,10 @@ pub struct Unfit {
 impl Unfit {
     /// Whether a restart of the standby could be the only cause.
     pub fn may_be_transient(&self) -> bool {
-        matches!(self.id, "target-is-no-standby" | "target-does-not-stream" | "lacks-logical-slots" | "no-target")
+        matches!(
+            self.id,
+            "target-is-no-standby" | "target-does-not-stream" | "lacks-logical-slots" | "no-target"
+        )
     }
 }
 

@@ -5,9 +5,9 @@ use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::time::WallTime;
 use agent_core::view::{NodeReport, Server};
-use std::time::Duration;
 use proto::control as wire;
 use proto::control::control_server::Control;
+use std::time::Duration;
 use tokio_stream::StreamExt;
 use tonic::{Code, Request};
 

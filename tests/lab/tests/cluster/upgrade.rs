@@ -76,7 +76,10 @@ async fn agree(cluster: &Cluster) -> Result<()> {
 fn keep_only_check_ids(status: &mut Value) -> Result<()> {
     for epoch in status["history"].as_array_mut().context("no history")? {
         for check in epoch["proof"].as_array_mut().context("no proof")? {
-            let (id, _) = check.as_str().and_then(|line| line.split_once(':')).context("no id")?;
+            let (id, _) = check
+                .as_str()
+                .and_then(|line| line.split_once(':'))
+                .context("no id")?;
             *check = id.into();
         }
     }
