@@ -194,8 +194,7 @@ impl BackupSource for Server {
         since: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
         let wanted = Wanted {
-            socket: self.sockets.join(format!(".s.PGSQL.{}", self.port)),
-            user: "postgres".to_owned(),
+            target: pg_client::Target::socket(&self.sockets, self.port, "postgres"),
             max_rate_kb,
             since,
         };
