@@ -13,7 +13,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-const TARGET_GRACE: Duration = Duration::from_secs(3);
+/// Longer than the interval at which a standby checks its copies of logical slots.
+const TARGET_GRACE: Duration = Duration::from_secs(6);
 const TARGET_POLL: Duration = Duration::from_millis(50);
 
 /// The member called `name`.

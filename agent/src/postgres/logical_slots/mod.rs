@@ -118,6 +118,10 @@ impl Instance {
                 inner.known = (Some(primary.clone()), BTreeSet::new());
             }
             inner.known.1.extend(theirs.iter().map(|slot| slot.name.clone()));
+            // The retry delay applies to a slot, not to a later one with the same name.
+            inner
+                .placed
+                .retain(|name, _| theirs.iter().any(|slot| slot.name == *name));
             // The primary may have dropped its slot while this node was away. A copy that stayed would hold vacuum up for ever.
             let data_dir = &self.config().data_dir;
             let copies = own.iter().filter(|slot| {

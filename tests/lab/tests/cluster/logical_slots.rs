@@ -53,11 +53,7 @@ async fn a_reader_of_changes_goes_on_after_two_switchovers() -> Result<()> {
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
             scene.cluster.wait_all_in_sync(RECOVERY).await?;
-            // Its agent looks at the slots every few seconds, and refuses until it has seen that they are there.
-            wait_until("the standby may take over", RECOVERY, || {
-                scene.cluster.pgctl_ok(&["switchover", "--yes"])
-            })
-            .await?;
+            scene.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
             primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
         }
         let write = format!("INSERT INTO noted VALUES ({turn})");
@@ -146,6 +142,16 @@ async fn a_reader_of_changes_goes_on_after_a_failover_whatever_the_version() -> 
             ensure!(
                 sql::value(address_of(&scene, other)?, copies).await? == "0",
                 "it is there"
+            );
+            Ok(())
+        })
+        .await?;
+        let create = "SELECT pg_create_logical_replication_slot('reader', 'test_decoding')";
+        sql::query(address_of(&scene, &second)?, create).await?;
+        wait_until("a new slot with the same name is copied", RECOVERY, || async {
+            ensure!(
+                sql::value(address_of(&scene, other)?, copies).await? == "1",
+                "no copy"
             );
             Ok(())
         })
