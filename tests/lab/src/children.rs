@@ -1,7 +1,6 @@
 //! Child processes that cannot outlive the run that made them.
 
 use std::ffi::OsStr;
-use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::sync::OnceLock;
 use std::sync::mpsc::{Sender, channel};
@@ -20,19 +19,15 @@ pub enum Lifetime {
 
 /// A command for `program`, to be completed by the caller and started with [`spawn`].
 ///
-/// It will get no signals from the terminal (it has its own process group): whoever holds the lab decides when it
-/// ends, in what order, and cleans up.
+/// It runs in its own session, like a service, so it gets no signals from the terminal. This also matters under load:
+/// with autogroup scheduling a session shares one CPU weight, and the agents' raised priority would starve the test.
 pub fn command(program: impl AsRef<OsStr>, lifetime: Lifetime) -> Command {
-    let mut command = match lifetime {
-        Lifetime::Own => Command::new(program),
-        // `setpriv` sets the parent-death signal and becomes the program: no unsafe `pre_exec` needed.
-        Lifetime::WithUs => {
-            let mut command = Command::new("setpriv");
-            command.args(["--pdeathsig", "KILL", "--"]).arg(program);
-            command
-        }
-    };
-    command.process_group(0);
+    // `setsid` and `setpriv` replace themselves with the program, so no unsafe `pre_exec` is needed.
+    let mut command = Command::new("setsid");
+    if matches!(lifetime, Lifetime::WithUs) {
+        command.args(["setpriv", "--pdeathsig", "KILL", "--"]);
+    }
+    command.arg(program);
     command
 }
 

@@ -85,8 +85,9 @@ pub async fn run(cluster: &Cluster, duration: Duration) -> Result<Observations> 
 
 fn loads(cluster: &Cluster, primary: &Node) -> Result<Vec<Load>> {
     let dir = cluster.lab().dir();
-    let mut disk = Command::new("dd");
-    disk.args(["if=/dev/zero", "bs=1M", "count=128", "conv=notrunc,fsync"])
+    // In its own session, it does not share a CPU weight with the clients.
+    let mut disk = Command::new("setsid");
+    disk.args(["dd", "if=/dev/zero", "bs=1M", "count=128", "conv=notrunc,fsync"])
         .arg(format!("of={}", dir.join("overload.data").display()));
     let script = dir.join("overload.sql");
     std::fs::write(&script, "SELECT pg_sleep(0.5);\n").context("could not write the pgbench script")?;
