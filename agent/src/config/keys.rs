@@ -23,8 +23,7 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
         "node.state_dir",
         "an absolute path, outside of the data directory",
         "required",
-        "Directory for the agent's Raft log, vote and pledge. If it is lost, remove the node and add \
-         it again.",
+        "Directory for the agent's Raft log, vote and pledge. If it is lost, see docs/members.md.",
     ),
     (
         "node.tags",

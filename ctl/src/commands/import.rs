@@ -26,7 +26,7 @@ enum From {
     /// Convert the Patroni configuration files of all nodes and the dynamic configuration
     #[command(after_help = "\
 Writes NODE.toml for each node, and settings.sh, which applies Patroni's cluster-wide settings to the running cluster.
-Settings that are not imported are listed with the reason. See docs/existing-server.md for the migration steps.
+Settings that are not imported are listed with the reason. See docs/patroni-migration.md for the migration steps.
 
 Examples:
   pgctl import patroni n1.yml n2.yml n3.yml --dynamic dynamic.yml --into new")]
