@@ -120,12 +120,10 @@ async fn a_primary_that_does_not_stay_up_is_replaced_and_started_with_pauses() -
     let before_that = std::fs::read_to_string(&by_hand)?;
     let mut file = std::fs::OpenOptions::new().append(true).open(&by_hand)?;
     writeln!(file, "\nshared_preload_libraries = 'no_such_library'")?;
-    // It is refused until the agent's first look at its server has reached the Raft leader.
-    wait_until("it takes over", RECOVERY, || async {
-        let asked = ["switchover", "--to", &victim, "--yes"];
-        scene.cluster.pgctl_ok(&asked).await.map(drop)
-    })
-    .await?;
+    scene
+        .cluster
+        .pgctl_ok(&["switchover", "--to", &victim, "--yes"])
+        .await?;
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
     scene.cluster.node(&victim).signal_postmaster(Signal::SIGKILL)?;
     // Its backends outlive it for a moment, and may acknowledge: the next row says nothing yet.
