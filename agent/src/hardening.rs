@@ -36,6 +36,8 @@ pub fn keep_no_large_blocks() {
 pub fn run_this_thread_first() {
     if let Err(error) = schedule(libc::SCHED_FIFO, 1) {
         tracing::info!(%error, "could not set real-time priority for a lease thread");
+        // Containers often refuse it. The lease must still not rank below Raft and the probes.
+        raise_thread_priority();
     }
 }
 
