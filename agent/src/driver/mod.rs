@@ -27,6 +27,7 @@ mod replay_conflicts;
 pub mod reporter;
 mod restoring;
 mod retry_log;
+mod single_flight;
 mod starting;
 mod state_follower;
 mod stonith;

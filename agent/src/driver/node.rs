@@ -3,6 +3,7 @@
 use super::marks::{Marks, MarksFile};
 use super::restoring::{RestoredFile, RestoredMark};
 use super::retry_log::Failures;
+use super::single_flight::SingleFlight;
 use super::{Clock, Reports};
 use crate::fencing::Fencer;
 use crate::fencing::kernel_lease::KernelLeasing;
@@ -13,7 +14,7 @@ use crate::links::Connector;
 use crate::neighbours::{Hooks, Moment, Poolers};
 use crate::ports::{Consensus, Restores};
 use crate::postgres::{Credentials, Instance, Recovery, ServerConf};
-use agent_core::cluster::SyncRule;
+use agent_core::cluster::{Release, SyncRule};
 use agent_core::decide::node::{BackupSight, Conf, NodeMemory, Rung};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::Lsn;
@@ -92,6 +93,8 @@ pub struct ServerSide {
     pub vitals: watch::Sender<Vitals>,
     /// Held while something is done to the server; guards what its include file is known to say.
     pub(super) hands: tokio::sync::Mutex<Hands>,
+    /// The disconnection from the upstream for a pledge.
+    pub(super) pledging: SingleFlight<Epoch, Release>,
     /// Held while the agent archives or removes WAL for the server.
     pub(super) wal_backlog: tokio::sync::Mutex<()>,
 }
@@ -235,6 +238,7 @@ impl Node {
                 fencer,
                 vitals: watch::channel(Vitals::default()).0,
                 hands: Default::default(),
+                pledging: Default::default(),
                 wal_backlog: Default::default(),
             }),
             kernel_lease: guards.kernel_lease,

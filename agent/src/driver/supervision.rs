@@ -208,8 +208,19 @@ pub(super) async fn release(
         .map_err(|error| error.to_string())?;
     match answer {
         ReleaseAnswer::Bound(bound) => Ok(Released::Bound(bound)),
-        ReleaseAnswer::Pledged => Ok(Released::Pledged(tell(node, epoch).await)),
+        ReleaseAnswer::Pledged => Ok(Released::Pledged(shared_position(node, epoch).await)),
     }
+}
+
+/// The coordinator repeats its request more often than a busy standby can answer it. If each request disconnected the
+/// standby itself, they would queue up and time out in turn, and none would report a position.
+async fn shared_position(node: &Arc<Node>, epoch: Epoch) -> Release {
+    let Some(server) = &node.server else {
+        return Release::default();
+    };
+    let node = Arc::clone(node);
+    let work = Box::pin(async move { tell(&node, epoch).await });
+    server.pledging.run(epoch, work).await.unwrap_or_default()
 }
 
 /// What a node that has pledged tells of its data: how far they reach, and which data these are.
