@@ -291,3 +291,37 @@ async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() 
     cluster.pgctl_ok(&["switchover", "--to", "n3", "--yes"]).await?;
     until_value(cluster.node("n3").pg_address()?, COUNT, "1001").await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_completes_although_every_query_on_the_standbys_is_slow() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = cluster(&lab, "slow").await?;
+    // Each response takes longer than the interval at which the coordinator repeats its request for a pledge.
+    let mut strace = tokio::process::Command::new("strace");
+    strace.args([
+        "-qq",
+        "-f",
+        "-o",
+        "/dev/null",
+        "-e",
+        "trace=sendto",
+        "-e",
+        "inject=sendto:delay_enter=450000",
+    ]);
+    for name in ["n2", "n3"] {
+        let postmaster = cluster.node(name).postmaster_pid().context("no server")?;
+        let children = lab::processes::children_of(postmaster);
+        for pid in children.iter().map(|child| child.pid).chain([postmaster]) {
+            strace.arg(format!("-p{pid}"));
+        }
+    }
+    let mut strace = strace
+        .kill_on_drop(true)
+        .spawn()
+        .context("could not run strace")?;
+    cluster.node_mut("n1").power_off()?;
+    let primary = successor(&cluster).await?;
+    ensure!(strace.try_wait()?.is_none(), "strace could not delay the servers");
+    strace.kill().await?;
+    until_value(cluster.node(primary).pg_address()?, COUNT, "1000").await
+}
