@@ -27,6 +27,8 @@ use std::time::{Duration, Instant};
 /// How long server and disk may take for their parts of a look.
 const SERVER_DEADLINE: Duration = Duration::from_millis(600);
 const DISK_DEADLINE: Duration = Duration::from_millis(300);
+/// How long each query for a pledge may take. A failover cannot do without the answer, however busy the standby is.
+pub(super) const PLEDGE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What is remembered between looks. The process ids say of which server a thing is known.
 #[derive(Default)]
@@ -133,10 +135,19 @@ impl Instance {
 
     /// Looks at the server, in at most about a second.
     pub async fn observe(&self) -> PgObservation {
+        self.observe_within(SERVER_DEADLINE).await
+    }
+
+    /// Like [`Instance::observe`], but waits longer for a slow server.
+    pub async fn observe_for_pledge(&self) -> PgObservation {
+        self.observe_within(PLEDGE_QUERY_TIMEOUT).await
+    }
+
+    async fn observe_within(&self, timeout: Duration) -> PgObservation {
         if self.job().is_none() && self.process().pid().is_none() {
             self.adopt().await;
         }
-        let (disk, server) = tokio::join!(self.look_at_disk(), self.look_at_server());
+        let (disk, server) = tokio::join!(self.look_at_disk(), self.look_at_server(timeout));
         let DiskLook {
             control,
             condition,
@@ -259,7 +270,7 @@ impl Instance {
     /// When no standby answers, or it has not yet read all the WAL that was on its disk when it was started: until
     /// then nobody knows where that ends.
     pub async fn tail_position(&self) -> Result<Position, PgError> {
-        let look = self.ask(SERVER_DEADLINE).await?;
+        let look = self.ask(PLEDGE_QUERY_TIMEOUT).await?;
         let doing = "determine the standby's WAL position";
         if !look.standby {
             return Err(PgError::Sql {
@@ -328,7 +339,7 @@ impl Instance {
     }
 
     /// `None` where no server runs.
-    async fn look_at_server(&self) -> Option<Result<Look, Server>> {
+    async fn look_at_server(&self, timeout: Duration) -> Option<Result<Look, Server>> {
         let pid = self.process().pid()?;
         if self
             .postmaster_process()
@@ -338,7 +349,7 @@ impl Instance {
             let why = "the postmaster is stopped by a signal and accepts no connections".to_owned();
             return Some(Err(Server::Unresponsive { why }));
         }
-        let look = self.ask(SERVER_DEADLINE).await;
+        let look = self.ask(timeout).await;
         // It may have died while it was asked; what it said then is no news.
         self.process().pid()?;
         Some(look.map_err(|error| match error {

@@ -1,5 +1,6 @@
 //! Cutting a standby off its upstream: the half of a pledge that happens in the server.
 
+use super::observe::PLEDGE_QUERY_TIMEOUT;
 use super::{Instance, PgError, ServerConf};
 use agent_core::pg::Position;
 use nix::sys::signal::{Signal, kill};
@@ -14,7 +15,6 @@ const QUIET: Duration = Duration::from_millis(5);
 /// How long a `restore_command` that is under way may take once the server follows nobody.
 const RESTORE_COMMAND_WITHIN: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(5);
-const LOOK_WITHIN: Duration = Duration::from_secs(1);
 
 impl Instance {
     /// Puts a configuration without upstream into force, waits until the walreceiver is gone, and tells how far the WAL
@@ -43,7 +43,7 @@ impl Instance {
         let begun = Instant::now();
         let mut gone_since: Option<Instant> = None;
         loop {
-            let look = self.ask(LOOK_WITHIN).await?;
+            let look = self.ask(PLEDGE_QUERY_TIMEOUT).await?;
             if !look.standby {
                 return Err(PgError::Sql {
                     doing,

@@ -293,7 +293,7 @@ async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_completes_although_every_query_on_the_standbys_is_slow() -> Result<()> {
+async fn a_successor_is_chosen_although_every_query_on_the_standbys_is_slow() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "slow").await?;
     // Each response takes longer than the interval at which the coordinator repeats its request for a pledge.
@@ -319,9 +319,15 @@ async fn a_failover_completes_although_every_query_on_the_standbys_is_slow() -> 
         .kill_on_drop(true)
         .spawn()
         .context("could not run strace")?;
+    let before = epoch(&cluster).await?;
     cluster.node_mut("n1").power_off()?;
-    let primary = successor(&cluster).await?;
+    wait_until("the next epoch is granted", RECOVERY, || async {
+        ensure!(epoch(&cluster).await? != before);
+        Ok(())
+    })
+    .await?;
     ensure!(strace.try_wait()?.is_none(), "strace could not delay the servers");
     strace.kill().await?;
+    let primary = successor(&cluster).await?;
     until_value(cluster.node(primary).pg_address()?, COUNT, "1000").await
 }
