@@ -12,56 +12,56 @@ UNIT_DIR ?= /etc/systemd/system
 BUILT ?= target/release
 
 .PHONY: help
-help: ## Lists what can be made
+help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: deps
-deps: ## Installs what the tests and the demo need (Debian 12; root or sudo)
+deps: ## Install test and demo dependencies (Debian 12; needs root or sudo)
 	@scripts/install-deps test
 
 .PHONY: build
-build: ## Builds the agent and pgctl with optimisations
+build: ## Build optimized pgctl, pgctl-agent and pgctl-wal binaries
 	cargo build --release --locked --package agent --package ctl --package wal-helper --bins
 
 .PHONY: demo
-demo: ## Shows a failover and a switchover under load; KEEP=1 leaves the cluster running
+demo: ## Show a failover and a switchover under load; KEEP=1 leaves the cluster running
 	@scripts/install-deps demo
 	@# Without optimisations, and as the tests are built: half the time to the first look, and nothing to build for `make test`.
 	@servers=$$(scripts/test-servers) && cargo build --workspace --bins --locked && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/debug/demo $(if $(filter 1 yes true,$(KEEP)),--keep)
 
 .PHONY: lint
-lint: ## Checks format and lints
+lint: ## Run rustfmt and clippy checks
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked $(if $(findstring rustc $(LINT_RUST).,$(shell rustc --version)),-- -D warnings)
 
 .PHONY: test
-test: deps ## Runs the quick tier: unit tests, and a real cluster for each guarantee
+test: deps ## Run the quick tier: unit tests, and a real cluster for each guarantee
 	@scripts/run-tests quick
 
 .PHONY: test-full
-test-full: deps ## Runs all other tests, or all tests of one AREA (see CONTRIBUTING.md)
+test-full: deps ## Run all other tests, or all tests of one AREA (see CONTRIBUTING.md)
 	@scripts/run-tests '$(or $(AREA),full)'
 
 .PHONY: brutal
-brutal: deps ## Kills anything at any moment of push, backup, expiry, restore; ROUNDS=50 FAILOVERS=20 SEED=1
+brutal: deps ## Kill processes during archiving, backup, expiration and restore; ROUNDS=50 FAILOVERS=20 SEED=1
 	@servers=$$(scripts/test-servers) && cargo build --locked --package agent --package ctl --package wal-helper --bins && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_TEST_ROUNDS=$(or $(ROUNDS),50) PGCTL_TEST_FAILOVERS=$(or $(FAILOVERS),20) \
 	    PGCTL_TEST_SEED=$(or $(SEED),1) cargo test --locked --package lab --test cluster -- --test-threads=1 --nocapture \
 	    brutal::whoever brutal::after_each
 
 .PHONY: simulate
-simulate: ## Runs the decisions through seeds of trouble, far more than `make test-full`; SEEDS=100000 FIRST=0
+simulate: ## Run the fault simulator with more seeds than `make test-full`; SEEDS=100000 FIRST=0
 	PGCTL_SIM_SEEDS=$(or $(SEEDS),100000) PGCTL_SIM_FIRST=$(or $(FIRST),0) PGCTL_SIM_THREADS=$$(nproc) \
 	  cargo test --profile simulate --package agent-core --locked --test simulation -- --nocapture --exact no_seed_violates_anything
 
 .PHONY: kills
-kills: ## Kills whoever writes into repositories at any moment, without a server; ROUNDS=1000 SEED=1
+kills: ## Kill repository writers at random times, without PostgreSQL; ROUNDS=1000 SEED=1
 	PGCTL_KILL_ROUNDS=$(or $(ROUNDS),1000) PGCTL_KILL_SEED=$(or $(SEED),1) cargo test --locked --package repository --package agent \
 	  --test kills --test archive_alone -- --nocapture is_killed_what
 
 .PHONY: jepsen
-jepsen: deps ## Breaks a cluster and checks what clients saw; TIME=600 NODES=3|5|2w SEED NEMESES WORKLOAD PROFILE MODE
+jepsen: deps ## Inject faults and check the results; TIME=600 NODES=3|5|2w SEED NEMESES WORKLOAD PROFILE MODE
 	@servers=$$(scripts/test-servers) && \
 	  cargo build --release --locked --package agent --package ctl --package jepsen --bins && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/jepsen --time $(or $(TIME),600) --nodes $(or $(NODES),3) \
@@ -69,13 +69,13 @@ jepsen: deps ## Breaks a cluster and checks what clients saw; TIME=600 NODES=3|5
 	    --profile $(or $(PROFILE),default) --mode $(or $(MODE),quorum) $(JEPSEN_ARGS)
 
 .PHONY: jepsen-bites
-jepsen-bites: deps ## Turns safety rules off one by one, and lets the suite catch each; TIME=90 SEEDS="1 2 3" ONLY=rule
+jepsen-bites: deps ## Disable each safety rule and check that the fault suite fails; TIME=90 SEEDS="1 2 3" ONLY=rule
 	@servers=$$(scripts/test-servers) && export PGCTL_TEST_PG_BINDIRS=$$servers && \
 	  cargo build --locked --package agent --package ctl --package jepsen --bins --features agent/sabotage \
 	    --target-dir target/sabotage && tests/jepsen-style/bites
 
 .PHONY: bench-failover
-bench-failover: ## Compares with Patroni on this machine; RUNS=5; writes bench/results/failover.json
+bench-failover: ## Compare failover with Patroni; RUNS=5; writes bench/results/failover.json
 	@scripts/install-deps bench
 	@$(MAKE) --no-print-directory build
 	@servers=$$(scripts/test-servers) && patroni=$$(scripts/patroni-venv target/patroni) && \
@@ -84,14 +84,14 @@ bench-failover: ## Compares with Patroni on this machine; RUNS=5; writes bench/r
 	    --runs $(or $(RUNS),5) $(BENCH_ARGS)
 
 .PHONY: bench-backup
-bench-backup: ## Compares archiving, backup and restore with pgBackRest; ROUNDS=5; writes bench/results/backup.json
+bench-backup: ## Compare backup and restore with pgBackRest; ROUNDS=5; writes bench/results/backup.json
 	@scripts/install-deps bench-backup
 	@$(MAKE) --no-print-directory build
 	@cargo build --release --locked --package bench-backup && \
 	  target/release/bench-backup --rounds $(or $(ROUNDS),5) $(BENCH_ARGS)
 
 .PHONY: bench-ddl
-bench-ddl: ## Measures what schema changes do to others, and linters; writes bench/results/ddl.json
+bench-ddl: ## Measure client stalls during schema changes, and compare linters; writes bench/results/ddl.json
 	@scripts/install-deps bench
 	@$(MAKE) --no-print-directory build
 	@servers=$$(scripts/test-servers) && squawk=$$(scripts/squawk-venv target/squawk) && \
@@ -99,23 +99,23 @@ bench-ddl: ## Measures what schema changes do to others, and linters; writes ben
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/bench-ddl --squawk "$$squawk" $(BENCH_ARGS)
 
 .PHONY: bench-upgrade
-bench-upgrade: deps ## Measures how long clients cannot write during a major upgrade; CUTOVERS=30; writes bench/results/upgrade.json
+bench-upgrade: deps ## Measure write downtime in a major upgrade; CUTOVERS=30; writes bench/results/upgrade.json
 	@$(MAKE) --no-print-directory build
 	@servers=$$(scripts/test-servers) && cargo build --release --locked --package lab --bin bench-upgrade && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/bench-upgrade --cutovers $(or $(CUTOVERS),30) $(BENCH_ARGS)
 
 .PHONY: install
-install: ## Installs the programs, the systemd unit and a sample configuration (DESTDIR, PREFIX and UNIT_DIR are respected)
+install: ## Install the binaries, systemd unit and sample configuration; DESTDIR PREFIX UNIT_DIR
 	@$(if $(filter file,$(origin BUILT)),scripts/build-for-install $(BUILT))
 	install -d -m 755 $(DESTDIR)$(PREFIX)/bin $(DESTDIR)$(UNIT_DIR) $(DESTDIR)/etc/pgctl
 	install -m 755 $(BUILT)/pgctl-agent $(BUILT)/pgctl $(BUILT)/pgctl-wal $(DESTDIR)$(PREFIX)/bin/
 	sed 's|/usr/local/bin/|$(PREFIX)/bin/|' deploy/systemd/pgctl-agent.service \
 	  > $(DESTDIR)$(UNIT_DIR)/pgctl-agent.service
 	test -e $(DESTDIR)/etc/pgctl/node.toml || install -m 640 deploy/node.toml $(DESTDIR)/etc/pgctl/node.toml
-	@echo "Now edit /etc/pgctl/node.toml, then: systemctl daemon-reload && systemctl enable --now pgctl-agent"
-	@echo "An agent that runs already goes on as it was until: systemctl daemon-reload && systemctl restart pgctl-agent"
+	@echo "Edit /etc/pgctl/node.toml, then run: systemctl daemon-reload && systemctl enable --now pgctl-agent"
+	@echo "To upgrade a running agent, run: systemctl daemon-reload && systemctl restart pgctl-agent"
 
 .PHONY: uninstall
-uninstall: ## Removes what `make install` put there, except the configuration (first: systemctl disable --now pgctl-agent)
+uninstall: ## Remove the binaries and unit, but not the configuration; first disable and stop pgctl-agent
 	rm -f $(addprefix $(DESTDIR)$(PREFIX)/bin/,pgctl-agent pgctl pgctl-wal)
 	rm -f $(DESTDIR)$(UNIT_DIR)/pgctl-agent.service
