@@ -9,6 +9,7 @@ use agent_core::health::LogWrites;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_core::reason::Reason;
+use agent_core::units::Span;
 use agent_core::view::ClusterView;
 use futures::future::BoxFuture;
 use std::path::{Path, PathBuf};
@@ -32,8 +33,9 @@ pub enum ProposeError {
     Rejected(#[from] Rejected),
     /// No Raft leader could be reached within the deadline; the command was not accepted by anyone.
     #[error(
-        "could not reach a Raft leader within {waited:.1?} ({detail}); run \"pgctl status\" on each node \
-         to check that a majority of the agents are running and connected"
+        "could not reach a Raft leader within {} ({detail}); run \"pgctl status\" on each node \
+         to check that a majority of the agents are running and connected",
+        Span(*waited)
     )]
     NoLeader { waited: Duration, detail: String },
     /// The Raft leader took the command, and its answer did not come: it may or may not have been carried out.

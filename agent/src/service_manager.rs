@@ -1,5 +1,6 @@
 //! What the agent asks systemd, where that runs the machine. `notify` has what it tells systemd.
 
+use agent_core::units::Span;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::Read;
 use std::os::fd::AsFd;
@@ -57,7 +58,8 @@ fn ask(arguments: &[&str]) -> Option<String> {
     if said.is_none() {
         tracing::warn!(
             arguments = arguments.join(" "),
-            "systemd did not respond within {ANSWER:?}"
+            "systemd did not respond within {}",
+            Span(ANSWER)
         );
         let _ = child.kill();
     }

@@ -55,7 +55,7 @@ pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
 /// The value exceeds [`TEXT_BYTES`].
 pub fn text_argument(text: &str) -> io::Result<String> {
     if text.len() > TEXT_BYTES {
-        let message = format!("value exceeds the size limit of {TEXT_BYTES} bytes");
+        let message = format!("value exceeds the size limit of {} kB", TEXT_BYTES >> 10);
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
     Ok(text.to_owned())

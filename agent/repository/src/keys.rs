@@ -92,7 +92,7 @@ async fn run_key_command(program: &str, arguments: &[String]) -> std::io::Result
             .await?;
     }
     if stdout.len() > limits::TEXT_BYTES {
-        let message = format!("output exceeds the size limit of {} bytes", limits::TEXT_BYTES);
+        let message = format!("output exceeds the size limit of {} kB", limits::TEXT_BYTES >> 10);
         return Err(std::io::Error::other(message));
     }
     Ok((child.wait().await?, stdout))

@@ -56,7 +56,7 @@ pub struct Plan {
 /// Why there is no plan.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unplannable {
-    #[error("there is no finished backup in this repository")]
+    #[error("repository has no completed backup")]
     NoBackup,
     #[error("backup \"{0}\" does not exist or is not finished; see \"pgctl backup list\"")]
     NoSuchBackup(String),

@@ -2,6 +2,7 @@
 
 use super::refusal::invalid;
 use agent_core::redact;
+use agent_core::units::Size;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use proto::DecodedRequest;
@@ -91,7 +92,7 @@ pub fn check_sizes(method: &str, field: &str, value: &Value) -> Result<(), Statu
 fn too_large(subject: &str, limit: usize) -> Status {
     invalid(
         "too-large",
-        format!("{subject} exceeds the size limit of {limit} bytes"),
+        format!("{subject} exceeds the size limit of {}", Size(limit as u64)),
         "Shorten the input. See docs/size-limits.md.",
     )
 }

@@ -1,6 +1,7 @@
 //! Connections to other agents: one kept HTTP/2 connection for each address.
 
 use crate::links::Connector;
+use agent_core::units::Span;
 use proto::peer::peer_client::PeerClient;
 use proto::peer::{HelloReply, HelloRequest};
 use std::collections::BTreeMap;
@@ -41,7 +42,7 @@ pub enum CallError {
     #[error("{address} rejected the request: {detail}")]
     Refused { address: String, detail: String },
     /// The other side may have got it.
-    #[error("{address} did not respond within {waited:.1?}")]
+    #[error("{address} did not respond within {}", Span(*waited))]
     Timeout { address: String, waited: Duration },
     /// The other side may have got it.
     #[error("connection to {address} was lost: {detail}")]

@@ -11,6 +11,7 @@ use crate::ports::{Consensus, ProposeError};
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::health::LogWrites;
 use agent_core::ids::{NodeId, RequestId};
+use agent_core::units::Span;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto::peer;
@@ -200,7 +201,9 @@ impl Consensus for ConsensusHandle {
                 match &*health.borrow_and_update() {
                     RaftHealth::Running => {}
                     RaftHealth::Silent { since } if *since < SILENT_FOR_GOOD => {}
-                    RaftHealth::Silent { since } => return format!("Raft has not responded for {since:.1?}"),
+                    RaftHealth::Silent { since } => {
+                        return format!("Raft has not responded for {}", Span(*since));
+                    }
                     RaftHealth::Stopped { detail } => return detail.clone(),
                 }
                 if health.changed().await.is_err() {

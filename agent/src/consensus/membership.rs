@@ -8,6 +8,7 @@ use super::node::{Node, Refusal, refusal, wall_time};
 use super::types::{RaftNode, RaftTypes};
 use agent_core::cluster::{AUTO, Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
+use agent_core::units::Span;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, RaftMetrics};
 use proto::peer::HelloRequest;
@@ -242,7 +243,8 @@ async fn change(
         Ok(Err(error)) => Err(refusal(error)),
         Err(_) => Err(Refusal::Unknown {
             detail: format!(
-                "membership change was not acknowledged by a majority within {CHANGE_DEADLINE:?}"
+                "membership change was not acknowledged by a majority within {}",
+                Span(CHANGE_DEADLINE)
             ),
         }),
     }

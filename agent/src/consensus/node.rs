@@ -8,6 +8,7 @@ use super::too_old::TooOld;
 use super::types::{Proposal, Raft, RaftTypes};
 use agent_core::cluster::{Applied, Command, OtherSite, Rejected, Settings};
 use agent_core::ids::NodeId;
+use agent_core::units::Span;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{Instant, RaftMetrics, ServerState};
@@ -141,7 +142,8 @@ impl Node {
         match tokio::time::timeout(deadline, write).await {
             Err(_) => Err(Refusal::Unknown {
                 detail: format!(
-                    "request was not acknowledged by a majority of the agents within {deadline:.1?}"
+                    "request was not acknowledged by a majority of the agents within {}",
+                    Span(deadline)
                 ),
             }),
             Ok(Ok(response)) => match response.data.0 {

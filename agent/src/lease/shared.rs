@@ -15,6 +15,7 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::lease::{Holder, Support, Voter};
 use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
+use agent_core::units::Span;
 use agent_core::view::{FenceReceipt, VoterReport};
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -72,7 +73,10 @@ impl LeaseStatus {
 pub enum KernelRefusal {
     #[error("lease expired before the packet filter accepted clients")]
     LeaseOver,
-    #[error("could not set up the kernel lease within {KERNEL_ANSWERS:?}; check \"nft list tables\"")]
+    #[error(
+        "could not set up the kernel lease within {}; check \"nft list tables\"",
+        Span(KERNEL_ANSWERS)
+    )]
     Silent,
     #[error("could not set up the kernel lease: {0}")]
     Failed(KernelLeaseError),

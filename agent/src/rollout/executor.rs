@@ -230,7 +230,7 @@ async fn refused(job: &Job, step: u32, why: String) -> (Move, Stop) {
                 let why = format!("{why}; the statement was fully reverted");
                 (Move::Carry(first), Stop::Refused(why))
             }
-            Err(stop) => (Move::Carry(step), Stop::Unclear(format!("{stop:?}"))),
+            Err(stop) => (Move::Carry(step), Stop::Unclear(stop.to_string())),
         },
         Err(Stop::Refused(in_force)) => {
             let why = format!(

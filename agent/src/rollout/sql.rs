@@ -1,6 +1,7 @@
 //! A session, with the questions that are asked of it.
 
 use crate::ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
+use agent_core::units::Span;
 pub(super) use pg_quote::{identifier as name, literal};
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ impl Db {
             Ok(answer) => answer,
             Err(_) => Err(SqlError {
                 code: None,
-                message: format!("the server did not respond within {QUESTION_WITHIN:?}"),
+                message: format!("the server did not respond within {}", Span(QUESTION_WITHIN)),
             }),
         }
     }

@@ -5,6 +5,7 @@ use super::sql::{Db, field, literal, name};
 use crate::ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
 use agent_core::cluster::{RolloutStep, StepClass};
 use agent_core::rollout::strength;
+use agent_core::units::Span;
 use proto::rollout as wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -111,7 +112,7 @@ async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> R
     let timeout = LOAD_WITHIN * u32::try_from(1 + (script.len() >> 20)).unwrap_or(u32::MAX);
     let loaded = tokio::time::timeout(timeout, session.rows(&script)).await;
     loaded
-        .map_err(|_| format!("could not load the schema within {timeout:?}"))?
+        .map_err(|_| format!("could not load the schema within {}", Span(timeout)))?
         .map(drop)
         .map_err(|error| {
             format!(
@@ -265,7 +266,10 @@ async fn bounded(session: &dyn SqlSession, sql: &str) -> Result<SqlRows, SqlErro
         Ok(answer) => answer,
         Err(_) => Err(SqlError {
             code: None,
-            message: format!("the step timed out after {STEP_WITHIN:?} on an empty copy of the schema"),
+            message: format!(
+                "the step timed out after {} on an empty copy of the schema",
+                Span(STEP_WITHIN)
+            ),
         }),
     }
 }

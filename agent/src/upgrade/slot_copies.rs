@@ -74,7 +74,7 @@ async fn copy_to(standby: &Primary, names: &str, count: usize, until: Instant) -
     );
     while asked(&session, &copied).await?.is_empty() {
         if Instant::now() > until {
-            return Err(format!("timed out after {WITHIN:?}"));
+            return Err(format!("timed out after {}", Span(WITHIN)));
         }
         // Whoever looks after the slots there is woken by it, and looks at once.
         asked(&session, "SELECT pg_reload_conf()").await?;

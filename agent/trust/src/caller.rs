@@ -72,7 +72,7 @@ impl Caller {
     pub(crate) fn unasked() -> Caller {
         Caller {
             role: Role::Agent,
-            name: Some("somebody without the secret".to_owned()),
+            name: Some("unauthenticated client".to_owned()),
             granted_ms: 0,
             not_before_ms: None,
             chain: Vec::new(),

@@ -175,7 +175,10 @@ async fn change(frame: &Frame, version: u64, mut assignments: Vec<Assignment>) -
 fn report(frame: &Frame, changed: &Settings) -> Result<(), Failure> {
     match frame.format {
         Format::Json => output::json(changed),
-        Format::Table => output::line(format!("settings saved as version {}", changed.version)),
+        Format::Table => output::line(format!(
+            "settings saved as version {}\nRun `pgctl list` to see pending restarts.",
+            changed.version
+        )),
     }
 }
 

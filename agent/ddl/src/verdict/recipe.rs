@@ -29,7 +29,7 @@ pub(super) enum Instead {
 }
 
 pub(super) const IN_TRANSACTION: &str =
-    "it is in a transaction, which would also hold the locks of the safer form until commit";
+    "the statement is in a transaction, which would also hold the locks of the safer form until commit";
 
 impl Judge<'_> {
     /// `ALTER TABLE t ...;`, with ONLY where the statement says so.

@@ -2,6 +2,7 @@
 
 use super::wire::{Frame, LENGTH};
 use super::{SocketPath, connect};
+use agent_core::units::Span;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -209,7 +210,8 @@ impl Keeper {
             }
             if begun.elapsed() >= START {
                 return Err(io::Error::other(format!(
-                    "process did not respond within {START:?}"
+                    "process did not respond within {}",
+                    Span(START)
                 )));
             }
             std::thread::sleep(Duration::from_millis(2));

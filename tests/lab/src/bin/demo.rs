@@ -3,7 +3,7 @@
 
 #![allow(
     clippy::print_stdout,
-    reason = "telling the story on standard output is all that this program is for"
+    reason = "the demo reports its progress on standard output"
 )]
 
 use std::fs;
@@ -18,13 +18,13 @@ use lab::{
 };
 use serde::Serialize;
 
-/// Shows a failover and a switchover of a real cluster on this machine.
+/// Demonstrate a failover and a switchover of a local cluster.
 #[derive(Parser)]
 struct Args {
-    /// Leave the cluster running, and say how to look around and how to stop it.
+    /// Leave the cluster running, and print the commands to inspect and stop it.
     #[arg(long)]
     keep: bool,
-    /// Where the figures (summary.json) and, with --keep, the script that stops the cluster go.
+    /// Directory for summary.json and, with --keep, the stop script.
     #[arg(long, default_value = "target/demo")]
     out: PathBuf,
 }
@@ -49,10 +49,10 @@ async fn main() -> ExitCode {
     match told {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            eprintln!("demo: {e:?}");
+            eprintln!("demo: {e:#}");
             if args.keep {
                 eprintln!(
-                    "demo: what was started is stopped by {}",
+                    "demo: to stop the remaining processes, run {}",
                     args.out.join("stop").display()
                 );
             }
@@ -62,7 +62,8 @@ async fn main() -> ExitCode {
 }
 
 async fn tell(args: &Args) -> Result<()> {
-    fs::create_dir_all(&args.out).with_context(|| format!("cannot make {}", args.out.display()))?;
+    fs::create_dir_all(&args.out)
+        .with_context(|| format!("could not create directory \"{}\"", args.out.display()))?;
     let stop_script = args.out.join("stop");
     stop_earlier(&stop_script)?;
 
@@ -73,7 +74,7 @@ async fn tell(args: &Args) -> Result<()> {
         Lab::new()?
     };
     let mut cluster = Cluster::builder(&lab, "demo").timing("default").build()?;
-    say("Three agents start, each with an empty disk.");
+    say("Starting three agents with empty data directories.");
     cluster.start().await?;
     // Written again whenever processes change, so that a demo that fails half-way can be stopped too.
     let stoppable = |cluster: &Cluster, haproxy: Option<&Haproxy>| match args.keep {
@@ -83,7 +84,7 @@ async fn tell(args: &Args) -> Result<()> {
     stoppable(&cluster, None)?;
     let primary = cluster.wait_all_in_sync(2 * DEADLINE).await?;
     detail(&format!(
-        "{primary} is primary, the other two stream and are in sync: {}",
+        "{primary} is the primary, and both standbys are in sync: {}",
         seconds(began.elapsed())
     ));
 
@@ -96,29 +97,29 @@ async fn tell(args: &Args) -> Result<()> {
     say("Four clients insert rows through HAProxy, one row per transaction.");
 
     say(&format!(
-        "{primary}'s machine loses its power: agent and server are gone at once."
+        "Simulating a power failure on {primary}: killing its agent and server."
     ));
     let cut = cluster.node_mut(&primary).power_off()?;
     // Rows that were under way just then may have been acknowledged by the old primary.
     let back = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
     let successor = cluster.wait_for_primary(DEADLINE).await?;
     detail(&format!(
-        "{successor} is primary; the first row was acknowledged {} later",
+        "{successor} is the primary; the first commit was acknowledged after {}",
         ms(back.acked.since(cut))
     ));
     writer.wait_for_acks(500, DEADLINE).await?;
 
     let restarted = Instant::now();
-    say(&format!("The power of {primary} comes back."));
+    say(&format!("Restarting {primary}."));
     cluster.node_mut(&primary).start().await?;
     stoppable(&cluster, Some(&haproxy))?;
     let successor = cluster.wait_all_in_sync(2 * DEADLINE).await?;
     detail(&format!(
-        "{primary} follows {successor} and is in sync: {}",
+        "{primary} is a standby of {successor} and is in sync: {}",
         seconds(restarted.elapsed())
     ));
 
-    say(&format!("A planned change: pgctl switchover --to {primary}"));
+    say(&format!("Switching over: pgctl switchover --to {primary}"));
     let ordered = Mono::now();
     let answer = cluster
         .pgctl_ok(&["switchover", "--to", &primary, "--yes"])
@@ -135,14 +136,14 @@ async fn tell(args: &Args) -> Result<()> {
     let failover = history.longest_gap_between(cut, back.acked).length();
     let switchover = history.longest_gap_between(ordered, switched.acked).length();
     let verdict = verify(cluster.node(&primary).pg_address()?, &history).await?;
-    say("What the cluster says of it:");
+    say("Cluster status:");
     for command in ["list", "history", "explain"] {
         detail(&format!("$ pgctl {command}"));
         quote(&cluster.pgctl_ok(&[command]).await?);
     }
-    say("What the clients saw:");
-    detail(&format!("failover:   no write for {}", ms(failover)));
-    detail(&format!("switchover: no write for {}", ms(switchover)));
+    say("Client results:");
+    detail(&format!("failover write downtime:   {}", ms(failover)));
+    detail(&format!("switchover write downtime: {}", ms(switchover)));
     report(&history, &verdict);
 
     let summary = Summary {
@@ -153,16 +154,28 @@ async fn tell(args: &Args) -> Result<()> {
     };
     let file = args.out.join("summary.json");
     fs::write(&file, serde_json::to_string_pretty(&summary)? + "\n")
-        .with_context(|| format!("cannot write {}", file.display()))?;
-    detail(&format!("the figures are in {}", file.display()));
+        .with_context(|| format!("could not write file \"{}\"", file.display()))?;
+    detail(&format!("results saved in {}", file.display()));
     if args.keep {
         look_around(&cluster, &haproxy, &stop_script);
     }
     if !verdict.is_clean() {
-        bail!("rows were lost, doubled or made up: {verdict:?}");
+        bail!(
+            "verification found {} lost, {} duplicated and {} unexpected rows",
+            verdict.lost.len(),
+            verdict.duplicates.len(),
+            verdict.never_sent.len()
+        );
     }
     if let Some((newer, late)) = history.two_writers() {
-        bail!("two writers at once: {late:?} was acknowledged after {newer:?}");
+        bail!(
+            "two primaries accepted writes concurrently: {} acknowledged a commit on timeline {} \
+             after {} did on timeline {}",
+            late.server,
+            late.timeline,
+            newer.server,
+            newer.timeline
+        );
     }
     Ok(())
 }
@@ -177,16 +190,16 @@ fn backend(node: &lab::Node) -> Result<Backend> {
 
 fn report(history: &History, verdict: &Verdict) {
     detail(&format!("acknowledged rows: {}", history.acked()));
-    detail(&format!("of these lost:     {}", verdict.lost.len()));
+    detail(&format!("lost rows:         {}", verdict.lost.len()));
     detail(&format!(
-        "cut off before an answer: {} (of these written: {})",
+        "writes with unknown outcome: {} (committed: {})",
         history.unknown.len(),
         verdict.unknown_present
     ));
 }
 
 fn look_around(cluster: &Cluster, haproxy: &Haproxy, stop_script: &Path) {
-    say("The cluster goes on running. To look around:");
+    say("The cluster is still running. To inspect it:");
     detail(&format!("export PGCTL_ENDPOINT={}", cluster.endpoints()));
     if let Some(secret) = &cluster.secret {
         detail(&format!("export PGCTL_SECRET_FILE={}", secret.display()));
@@ -213,7 +226,7 @@ fn look_around(cluster: &Cluster, haproxy: &Haproxy, stop_script: &Path) {
         cluster.lab().dir().display()
     ));
     say(&format!(
-        "To stop it and remove all of it: {}",
+        "To stop the cluster and delete its files: {}",
         stop_script.display()
     ));
 }
@@ -223,12 +236,12 @@ fn stop_earlier(script: &Path) -> Result<()> {
     if !script.exists() {
         return Ok(());
     }
-    say("A demo from before still runs: it is stopped first.");
+    say("Stopping the previous demo cluster.");
     let done = std::process::Command::new("sh").arg(script).status();
-    let done = done.with_context(|| format!("cannot run {}", script.display()))?;
+    let done = done.with_context(|| format!("could not run \"{}\"", script.display()))?;
     if !done.success() {
         bail!(
-            "{} failed ({done}); end that demo by hand, then remove the script",
+            "\"{}\" failed ({done}); stop that demo manually, then remove the script",
             script.display()
         );
     }
@@ -266,9 +279,9 @@ fn write_stop_script(script: &Path, cluster: &Cluster, haproxy: Option<&Haproxy>
         dir = lab.dir().display(),
         groups = groups.join(" "),
     );
-    fs::write(script, text).with_context(|| format!("cannot write {}", script.display()))?;
+    fs::write(script, text).with_context(|| format!("could not write file \"{}\"", script.display()))?;
     fs::set_permissions(script, fs::Permissions::from_mode(0o755))
-        .context("cannot make the script executable")
+        .context("could not make the stop script executable")
 }
 
 fn say(text: &str) {
