@@ -39,6 +39,12 @@ pub fn rules(
     let agent = role(superuser);
     let replication = quote_name(&credentials.replication_user);
     let rewind = quote_name(&credentials.rewind_user);
+    // `pgctl audit` sees no comments, but this gap in the line numbers distinguishes the fallback from an operator's entry.
+    let gap = if operator.is_empty() {
+        "# postgres.hba is empty, so the last entry of this block accepts passwords from any address.\n"
+    } else {
+        ""
+    };
     // Not `hostssl`: replication must survive `ssl = off`, and the other cluster of an upgrade may not use TLS.
     // `pgctl audit` recognizes the four SCRAM entries by their position around the entry for the upgrade role.
     let mut block = format!(
@@ -48,6 +54,7 @@ pub fn rules(
          host all {rewind} all scram-sha-256\n\
          host all {UPGRADE_ROLE} all scram-sha-256\n\
          host {SLOTS_ARE_READ_IN} {replication} all scram-sha-256\n\
+         {gap}\
          local @{REFUSED_FILE} all reject\n\
          host @{REFUSED_FILE} all all reject\n"
     );
@@ -162,12 +169,21 @@ mod tests {
             rewind_password: "y".into(),
             outside: std::collections::BTreeMap::new(),
         };
+        // `pgctl audit` relies on these positions.
+        let fallback = rules(&credentials, SUPERUSER, None, &[]);
+        let from_upgrade: Vec<&str> = fallback
+            .lines()
+            .skip_while(|line| !line.contains(UPGRADE_ROLE))
+            .collect();
+        assert!(from_upgrade[2].starts_with('#'), "{fallback}");
+        assert_eq!(from_upgrade[5], "host all all all scram-sha-256");
         let rules = rules(
             &credentials,
             SUPERUSER,
             Some("own\"er"),
             &["local all all reject".to_owned()],
         );
+        assert!(!rules.contains('#'), "{rules}");
         let own = rules.find("local all \"own\"\"er\" peer map=pgctl\n");
         assert!(own < rules.find("local all all reject"), "{rules}");
         assert!(own.is_some(), "{rules}");

@@ -45,19 +45,32 @@ pub async fn run(
     }
 }
 
-/// Gives a query the relation `editable`: `pg_hba_file_rules` without the four entries for the agents' roles.
+/// Gives a query two subsets of `pg_hba_file_rules`. `fallback` is the entry that the agent writes if `postgres.hba` is
+/// empty. `editable` excludes that entry and the four entries for the agents' roles.
 ///
 /// A joining node can have any address, and the connecting side enforces TLS. The entries are found by position,
-/// because a standby cluster's role can have any name. `file_name` exists from PostgreSQL 16.
+/// because a standby cluster's role can have any name. The agent writes a comment after them only if it also writes the
+/// fallback. `file_name` exists from PostgreSQL 16.
 macro_rules! with_editable_entries {
     ($query:literal) => {
         concat!(
-            "WITH editable AS (
-               SELECT * FROM pg_hba_file_rules entry WHERE NOT EXISTS (
-                 SELECT FROM pg_hba_file_rules upgrade
+            "WITH entries AS (
+               SELECT *, coalesce(to_jsonb(entry) ->> 'file_name', '') AS in_file FROM pg_hba_file_rules entry),
+             fallback AS (
+               SELECT entry.* FROM entries entry JOIN entries upgrade ON upgrade.in_file = entry.in_file
+               WHERE upgrade.user_name = '{pgctl_upgrade}' AND entry.line_number - upgrade.line_number IN (5, 6)
+                 AND entry.type = 'host' AND entry.database = '{all}' AND entry.user_name = '{all}'
+                 AND entry.address = 'all' AND entry.auth_method = 'scram-sha-256'
+                 AND NOT EXISTS (
+                   SELECT FROM entries gap WHERE gap.in_file = upgrade.in_file AND gap.line_number = upgrade.line_number + 2)),
+             editable AS (
+               SELECT * FROM entries entry WHERE NOT EXISTS (
+                 SELECT FROM entries upgrade
                  WHERE upgrade.user_name = '{pgctl_upgrade}' AND entry.line_number - upgrade.line_number BETWEEN -2 AND 1
-                   AND to_jsonb(entry) -> 'file_name' IS NOT DISTINCT FROM to_jsonb(upgrade) -> 'file_name'
-                   AND entry.auth_method = 'scram-sha-256' AND entry.user_name <> '{all}')) ",
+                   AND entry.in_file = upgrade.in_file
+                   AND entry.auth_method = 'scram-sha-256' AND entry.user_name <> '{all}')
+               AND NOT EXISTS (
+                 SELECT FROM fallback WHERE fallback.in_file = entry.in_file AND fallback.line_number = entry.line_number)) ",
             $query
         )
     };
@@ -94,6 +107,16 @@ const CHECKS: &[Check] = &[
         "SELECT format('pg_hba.conf line %s uses the weak authentication method %s, which is open to network attacks', line_number, auth_method),
                 'Use scram-sha-256 once every role has a SCRAM password.'
          FROM pg_hba_file_rules WHERE auth_method IN ('md5', 'password', 'ident')",
+    ),
+    server(
+        "hba-fallback",
+        Severity::Note,
+        with_editable_entries!(
+            "SELECT format('pg_hba.conf line %s accepts passwords from any address, with or without TLS, because postgres.hba is empty',
+                           line_number),
+                    'List the client networks in postgres.hba, with hostssl entries to require TLS.'
+             FROM fallback"
+        ),
     ),
     server(
         "hba-everywhere",

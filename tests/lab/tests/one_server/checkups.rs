@@ -53,9 +53,28 @@ async fn what_is_wrong_with_a_server_is_found_and_nothing_before() -> Result<()>
     .concat();
     let file = server.data().join("pg_hba.conf");
     let original = std::fs::read(&file)?;
-    std::fs::write(&file, entries)?;
+    std::fs::write(&file, &entries)?;
     let managed = found("audit", &server)?;
     ensure!(!managed.iter().any(|id| id.starts_with("hba-")), "{managed:?}");
+    // Only the agent's fallback follows a comment at this position.
+    let rejects = "local closed all reject\nhost closed all all reject\n";
+    for (comment, rollout, expected) in [
+        ("# fallback\n", "", "hba-fallback"),
+        ("# fallback\n", "local all owner peer\n", "hba-fallback"),
+        ("", "", "hba-everywhere"),
+        ("", "local all owner peer\n", "hba-everywhere"),
+    ] {
+        std::fs::write(
+            &file,
+            format!("{entries}{comment}{rejects}{rollout}host all all all scram-sha-256\n"),
+        )?;
+        let mut ids = found("audit", &server)?;
+        ids.retain(|id| id.starts_with("hba-"));
+        ensure!(
+            ids == BTreeSet::from([expected.to_owned()]),
+            "{expected}: {ids:?}"
+        );
+    }
     std::fs::write(&file, original)?;
 
     for wrong in [
