@@ -6,6 +6,7 @@
 
 mod archive;
 mod build;
+mod ca_file;
 mod contradictions;
 mod derived;
 mod dump;
@@ -25,6 +26,7 @@ mod odd_text_tests;
 #[cfg(test)]
 mod tests;
 
+pub use ca_file::load_ca_file;
 pub use derived::with_changes;
 pub use fencing::is_secret;
 pub use model::{
@@ -93,6 +95,9 @@ pub fn load(
     let mut loaded = parse(&file, &text, environment)?;
     let readable = secrets::readable_files(path, &loaded);
     loaded.warnings.extend(readable);
+    loaded
+        .warnings
+        .extend(ca_file::warnings(&loaded.config.fencing.devices));
     let data_dir = loaded.config.postgres.as_ref().map(|postgres| &postgres.data_dir);
     if let Some(data_dir) = data_dir.filter(|path| is_mount_point(path)) {
         loaded.warnings.push(format!(

@@ -47,15 +47,10 @@ pub(super) fn readable_files(node_file: &Path, loaded: &Loaded) -> Vec<String> {
     files.extend(config.security.secret_file.clone());
     files.extend(config.security.pki.as_ref().map(|pki| pki.key.clone()));
     files.extend(config.http_tls.as_ref().map(|[_, key]| key.clone()));
-    files.extend(
-        config
-            .cluster
-            .follows
-            .as_ref()
-            .and_then(|site| site.tls.get("sslkey"))
-            .map(PathBuf::from),
-    );
     if let Some(postgres) = &config.postgres {
+        let follows = config.cluster.follows.as_ref();
+        let sslkey = follows.and_then(|site| site.tls.get("sslkey"));
+        files.extend(sslkey.map(|file| postgres.data_dir.join(file)));
         files.extend(postgres.environment_file.clone());
         for name in ["ssl_key_file", "krb_server_keyfile"] {
             files.extend(
@@ -173,6 +168,26 @@ key_file = "/keys/repository"
         let text = PLANTED.replace("--token", "--channel");
         let dump = parse("node.toml", &text, []).unwrap().dump();
         assert_eq!(dump.matches("MARKER").count(), 1, "{dump}");
+    }
+
+    #[test]
+    fn a_relative_sslkey_and_a_missing_ca_file_get_warnings() {
+        let directory = tempfile::tempdir().unwrap();
+        let (node_file, key) = (
+            directory.path().join("node.toml"),
+            directory.path().join("site.key"),
+        );
+        let text = PLANTED
+            .replace("/srv/demo", directory.path().to_str().unwrap())
+            .replace("follows = \"", "follows = \"sslkey=site.key ")
+            .replace("http://", "https://")
+            .replace("status_url", "ca_file = \"/keys/missing\", status_url");
+        std::fs::write(&node_file, text).unwrap();
+        std::fs::write(&key, "").unwrap();
+        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
+        let summary = load(&node_file, []).unwrap().summary();
+        assert!(summary.contains("site.key\" is world-readable"), "{summary}");
+        assert!(summary.contains("CA file \"/keys/missing\""), "{summary}");
     }
 
     #[test]

@@ -100,6 +100,14 @@ impl Tls {
         })
     }
 
+    /// The same verification for an HTTP/1.1 client, without a client certificate.
+    #[must_use]
+    pub fn https_config(&self) -> ClientConfig {
+        let mut config = ClientConfig::clone(&self.config);
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        config
+    }
+
     /// Begins TLS on a connection on which the server has agreed to it.
     ///
     /// # Errors

@@ -1,10 +1,11 @@
 //! Devices that are driven by HTTP/1.1: one call that orders, one that asks.
 
 use super::{Answer, DeviceError, Power, excerpt};
-use crate::config::{HttpCall, is_secret};
+use crate::config::{HttpCall, is_secret, load_ca_file};
 use agent_core::redact;
-use anyhow::{Context, ensure};
-use reqwest::{Certificate, Client, Method, redirect};
+use agent_core::units::Size;
+use anyhow::ensure;
+use reqwest::{Client, Method, redirect};
 use std::path::Path;
 use std::time::Duration;
 
@@ -103,7 +104,8 @@ async fn exchange(call: &HttpCall, method: &str, url: &str) -> anyhow::Result<(u
     while let Some(chunk) = response.chunk().await.map_err(reqwest::Error::without_url)? {
         ensure!(
             body.len() + chunk.len() <= READ_AT_MOST,
-            "response exceeds {READ_AT_MOST} bytes"
+            "response exceeds {}",
+            Size(READ_AT_MOST as u64)
         );
         body.extend_from_slice(&chunk);
     }
@@ -123,16 +125,8 @@ fn client(https: bool, ca_file: Option<&Path>) -> anyhow::Result<Client> {
         // Plain HTTP must also work on a machine without CA certificates.
         (false, _) => builder.tls_certs_only([]),
         (true, None) => builder,
-        (true, Some(file)) => {
-            let context = || format!("could not load CA file \"{}\"", file.display());
-            builder.tls_certs_only(read_certificates(file).with_context(context)?)
-        }
+        // The default verifier rejects a self-signed certificate with CA:TRUE, which `openssl req -x509` creates.
+        (true, Some(file)) => builder.tls_backend_preconfigured(load_ca_file(file)?.https_config()),
     };
     Ok(builder.build()?)
-}
-
-fn read_certificates(file: &Path) -> anyhow::Result<Vec<Certificate>> {
-    let certificates = Certificate::from_pem_bundle(&limits::read(file)?)?;
-    ensure!(!certificates.is_empty(), "file contains no PEM certificates");
-    Ok(certificates)
 }

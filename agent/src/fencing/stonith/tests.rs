@@ -289,16 +289,18 @@ async fn a_redirect_is_not_followed() {
     assert_eq!(power, Power::On);
 }
 
-#[tokio::test]
-async fn an_https_device_is_verified_against_the_ca_file() {
-    let generate = || rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let (own, other) = (generate(), generate());
-    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+/// Starts a device with a self-signed certificate for `host`. Returns its URL and the certificate.
+async fn https_device(host: &str, is_ca: rcgen::IsCa) -> (String, String) {
+    let mut params = rcgen::CertificateParams::new([host.to_owned()]).unwrap();
+    params.is_ca = is_ca;
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = params.self_signed(&key).unwrap();
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
     let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![own.cert.der().clone()], key.into())
+        .with_single_cert(vec![certificate.der().clone()], key.into())
         .unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(config));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -312,15 +314,27 @@ async fn an_https_device_is_verified_against_the_ca_file() {
             }
         }
     });
-    assert!(call(&base).status("n1", AMPLE).await.is_err());
+    (base, certificate.pem())
+}
+
+#[tokio::test]
+async fn an_https_device_is_verified_against_the_ca_file() {
+    let ca = || rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let (plain, plain_pem) = https_device("127.0.0.1", rcgen::IsCa::NoCa).await;
+    let (with_ca, with_ca_pem) = https_device("127.0.0.1", ca()).await;
+    let (misnamed, misnamed_pem) = https_device("other.example", ca()).await;
+    assert!(call(&plain).status("n1", AMPLE).await.is_err());
     let file = tempfile::NamedTempFile::new().unwrap();
-    let stonith = call_with_ca(&base, Some(file.path().to_owned()));
-    for (pem, trusted) in [
-        (String::new(), false),
-        (other.cert.pem(), false),
-        (own.cert.pem(), true),
+    for (base, pem, trusted) in [
+        (&plain, "", false),
+        (&plain, with_ca_pem.as_str(), false),
+        (&plain, plain_pem.as_str(), true),
+        (&with_ca, plain_pem.as_str(), false),
+        (&with_ca, with_ca_pem.as_str(), true),
+        (&misnamed, misnamed_pem.as_str(), false),
     ] {
         std::fs::write(file.path(), pem).unwrap();
+        let stonith = call_with_ca(base, Some(file.path().to_owned()));
         let result = stonith.status("n1", AMPLE).await;
         assert_eq!(result.is_ok(), trusted, "{result:?}");
     }
