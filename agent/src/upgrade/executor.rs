@@ -1,6 +1,7 @@
 //! On the old cluster's primary: looks how far the upgrade is, and takes the next step.
 
 use super::link::{self, Begins, Link};
+use super::note::redacted;
 use super::primary::{Primary, asked, connect, new_cluster};
 use super::schema::{self, Database, Programs};
 use super::service::tell_new_side;
@@ -124,7 +125,7 @@ impl Job<'_> {
     pub(super) async fn tell_trouble(&self, why: &str) {
         tracing::info!(
             phase = self.upgrade.phase.name(),
-            why,
+            why = redacted(why),
             "could not advance the upgrade; retrying"
         );
         self.note(why, false, None).await;
@@ -132,13 +133,14 @@ impl Job<'_> {
 
     /// Tells people; what they know already is not written again.
     pub(super) async fn note(&self, text: &str, order_dropped: bool, pause_ms: Option<u64>) {
+        let text = redacted(text);
         let known = self.upgrade.note.as_deref().unwrap_or_default();
         if known == text && !order_dropped && pause_ms.is_none() {
             return;
         }
         let act = UpgradeAct::Note {
             id: self.upgrade.id.clone(),
-            text: text.to_owned(),
+            text: text.clone(),
             order_dropped,
             pause_ms,
         };

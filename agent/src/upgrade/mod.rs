@@ -39,6 +39,7 @@ mod in_place;
 mod link;
 mod new_side;
 mod node_file;
+mod note;
 mod primary;
 mod readers;
 mod room;

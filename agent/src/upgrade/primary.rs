@@ -115,7 +115,8 @@ impl Primary {
     /// The same as a connection string for the server's programs, which read the password from their environment. What they make
     /// belongs to `owner`.
     pub fn for_programs(&self, database: &str, owner: &str) -> (String, &str) {
-        let owner = owner.replace('\\', "\\\\").replace(' ', "\\ ");
+        let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
+            .with_settings(&[format!("role={owner}").as_str()]);
         let port = self.address.port.to_string();
         let conninfo = write_conninfo(&[
             ("host", &self.address.host),
@@ -123,7 +124,7 @@ impl Primary {
             ("user", UPGRADE_ROLE),
             ("dbname", database),
             ("application_name", APPLICATION),
-            ("options", &format!("-c role={owner}")),
+            ("options", target.get("options").unwrap_or_default()),
             ("connect_timeout", "5"),
         ]);
         (conninfo, self.password.expose())

@@ -1,6 +1,7 @@
 //! Upgrades for `pgctl`, and what the agents of the two clusters ask of each other.
 
 use super::node_file::{further, new_name};
+use super::note::redacted;
 use super::primary::Primary;
 use super::{PROPOSE_WITHIN, Upgrades, checks, compare, new_side};
 use crate::ports::ProposeError;
@@ -87,7 +88,8 @@ impl UpgradeService {
             phase_since_unix_ms: upgrade.phase_since.0,
             order: order.to_owned(),
             paused: upgrade.paused,
-            note: upgrade.note.clone().unwrap_or_default(),
+            // Older agents store the note unredacted.
+            note: redacted(upgrade.note.as_deref().unwrap_or_default()),
             pause_ms: upgrade.pause_ms,
             agents: state
                 .members
