@@ -169,6 +169,10 @@ pub trait BackupSource: Send + Sync + 'static {
     fn identity(&self) -> Option<(SystemId, bool)>;
     /// One of the server's own programs, to be run as its user when the machine has nothing better to do.
     fn at_low_priority(&self, program: &str) -> std::process::Command;
+    /// The superuser that the agent connects as.
+    fn superuser(&self) -> &str {
+        "postgres"
+    }
     /// Bytes of a WAL segment, by the control file.
     fn segment_bytes(&self) -> Option<u64>;
 }

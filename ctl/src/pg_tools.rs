@@ -34,7 +34,7 @@ impl PostgresSection {
             return None;
         }
         // This predicts the login of a libpq program, whose default socket and GSSAPI support depend on its build.
-        let login = Command::new(psql)
+        let login = command(psql)
             .args(["-X", "--no-password", "--command=SELECT 1"])
             .arg(format!("--dbname={dbname}"))
             .stdin(Stdio::null())
@@ -44,8 +44,27 @@ impl PostgresSection {
     }
 }
 
+/// Runs `program` as the server's account if root has registered one and another user can modify the program.
+pub fn command(program: &Path) -> Command {
+    let has_account = os_account::uid() != nix::unistd::Uid::effective().as_raw();
+    // A bare name is found in the caller's own PATH.
+    let has_directory = program.components().count() > 1;
+    if !has_account || !has_directory || os_account::only_root_can_modify(program) {
+        return Command::new(program);
+    }
+    os_account::command(program, |command| {
+        // Without these, a client could connect to a different server than the caller intended.
+        command.envs(std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_libpq_variable)));
+    })
+}
+
+/// Excludes `PGCTL_*` and the variables of backup tools, which can hold keys.
+fn is_libpq_variable(name: &str) -> bool {
+    name == "PGCONNECT_TIMEOUT" || (name.starts_with("PG") && !name.contains('_'))
+}
+
 fn major_version(bin_dir: &Path) -> Option<u32> {
-    let output = Command::new(bin_dir.join("postgres"))
+    let output = command(&bin_dir.join("postgres"))
         .arg("--version")
         .output()
         .ok()?;

@@ -6,13 +6,16 @@
 //! A process that has not registered an account uses its own rights throughout.
 
 pub mod managed;
+mod protected;
+
+pub use protected::{is_protected, only_root_can_modify};
 
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::unistd::{Gid, Uid, User, getgrouplist, getgroups, setfsgid, setfsuid, setgid, setgroups, setuid};
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -185,16 +188,37 @@ pub fn create(path: impl AsRef<Path>) -> io::Result<File> {
     })
 }
 
-/// [`fs::read`] in a [`scope`].
+/// [`fs::read`] in a [`scope`], for files of at most [`limits::FILE_BYTES`].
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    limits::read_from(open(path)?)
+}
+
+/// Like [`read`], for text.
+pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
+    limits::text_from(open(path)?)
+}
+
+/// Like [`read`] without a size limit, for WAL segments and backup manifests.
+pub fn read_large(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     open(path)?.read_to_end(&mut content)?;
     Ok(content)
 }
 
-/// [`fs::read_to_string`] in a [`scope`].
-pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
-    io::read_to_string(open(path)?)
+/// Reads a log from byte `from` on. If that exceeds [`limits::FILE_BYTES`], returns the last lines that fit.
+pub fn read_log(path: impl AsRef<Path>, from: u64) -> io::Result<String> {
+    let limit = limits::FILE_BYTES as u64;
+    let mut file = open(path)?;
+    let start = from.max(file.metadata()?.len().saturating_sub(limit));
+    file.seek(SeekFrom::Start(start))?;
+    let mut content = Vec::new();
+    file.take(limit).read_to_end(&mut content)?;
+    let text = String::from_utf8_lossy(&content);
+    if start == from {
+        return Ok(text.into_owned());
+    }
+    // A partial line may lack the keyword that redaction depends on.
+    Ok(text.split_once('\n').map_or("", |(_, rest)| rest).to_owned())
 }
 
 /// [`fs::write`] in a [`scope`].

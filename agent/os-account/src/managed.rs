@@ -6,14 +6,14 @@
 //!
 //! The last component of each path must be chosen by pgctl or by an administrator, never by the account.
 
+use crate::protected::MAX_LINKS;
 use crate::{account_to_switch_to, open_ordinary, scope};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 
-const MAX_LINKS: u8 = 40;
 const LOST_AND_FOUND: &str = "lost+found";
 /// Root's programs read configuration or code from new directories here.
 const SYSTEM_DIRECTORIES: [&str; 17] = [
@@ -295,9 +295,7 @@ pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> 
 
 /// Reads one of the server's standard files, whoever owns it. The caller must not report the raw contents.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    open(path.as_ref(), File::options().read(true), 0)?.read_to_end(&mut content)?;
-    Ok(content)
+    limits::read_from(open(path.as_ref(), File::options().read(true), 0)?)
 }
 
 /// Like [`read`], for text.

@@ -73,6 +73,43 @@ fn parents_and_leftovers_owned_by_root_keep_working() -> io::Result<()> {
 }
 
 #[test]
+fn a_file_is_trusted_only_if_root_controls_its_whole_path() -> io::Result<()> {
+    with_directories(|root, data| {
+        fs::write(data.join("file"), "")?;
+        os_account::symlink(root.join("private"), data.join("link"))?;
+        std::os::unix::fs::symlink("private", root.join("direct"))?;
+        std::os::unix::fs::symlink("data/link", root.join("indirect"))?;
+        std::os::unix::fs::symlink("loop", root.join("loop"))?;
+        for name in ["private", "direct"] {
+            assert!(os_account::only_root_can_modify(&root.join(name)), "{name}");
+        }
+        for name in ["data/file", "data/link", "indirect", "loop", "missing"] {
+            assert!(!os_account::only_root_can_modify(&root.join(name)), "{name}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn oversized_files_are_refused_and_logs_are_read_from_the_end() -> io::Result<()> {
+    with_directories(|_, data| {
+        let file = data.join("log");
+        let content = "x".repeat(limits::FILE_BYTES) + "\nlast\n";
+        os_account::write(&file, &content)?;
+        for result in [os_account::read(&file), managed::read(&file)] {
+            assert_eq!(
+                result.err().map(|error| error.kind()),
+                Some(io::ErrorKind::FileTooLarge)
+            );
+        }
+        assert_eq!(os_account::read_large(&file)?.len(), content.len());
+        assert_eq!(os_account::read_log(&file, 0)?, "last\n");
+        assert_eq!(os_account::read_log(&file, content.len() as u64 - 3)?, "st\n");
+        Ok(())
+    })
+}
+
+#[test]
 fn scopes_nest_and_restore_the_thread() -> io::Result<()> {
     with_directories(|root, data| {
         let groups = getgroups()?;

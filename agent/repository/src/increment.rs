@@ -205,7 +205,7 @@ pub(crate) fn make_whole(into: &Path, changed: &BTreeSet<String>) -> Result<(), 
         .collect();
     os_account::write(&label, whole).map_err(|error| format!("{LABEL}: {error}"))?;
     let path = into.join(MANIFEST);
-    let text = os_account::read(&path).map_err(|error| format!("{MANIFEST}: {error}"))?;
+    let text = os_account::read_large(&path).map_err(|error| format!("{MANIFEST}: {error}"))?;
     let mut manifest: Value =
         serde_json::from_slice(&text).map_err(|error| format!("{MANIFEST}: {error}"))?;
     let files = manifest.get_mut("Files").and_then(Value::as_array_mut);

@@ -239,7 +239,7 @@ async fn hold(
     if let Target::Lsn(lsn) = &plan.target {
         evidence.target_lsn = lsn.to_string();
     }
-    let mut scratch = Scratch::make(&archive.config, alone)?;
+    let mut scratch = Scratch::make(&archive.config, archive.source.superuser(), alone)?;
     let parts = chain(&entries, &entry.id).ok_or("a parent of the incremental backup is missing")?;
     let bytes = parts.iter().map(|part| part.bytes).sum();
     check_room(&scratch.data(), bytes, &plan, &there)?;
@@ -327,12 +327,8 @@ async fn verify(archive: &Archive, data: &Path) -> Result<String, String> {
 async fn amcheck(archive: &Archive, scratch: &Scratch) -> Result<String, String> {
     let mut command = archive.source.at_low_priority("pg_amcheck");
     command
-        .args([
-            "--all",
-            "--install-missing",
-            "--no-password",
-            "--username=postgres",
-        ])
+        .args(["--all", "--install-missing", "--no-password"])
+        .arg(format!("--username={}", scratch.superuser))
         .arg(format!("--host={}", scratch.sockets().display()))
         .arg(format!("--port={PORT}"));
     match scratch::run(command).await? {

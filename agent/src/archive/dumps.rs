@@ -235,7 +235,9 @@ async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
 pub(super) fn client(archive: &Archive, program: &str) -> Command {
     let socket: &PathBuf = &archive.config.socket;
     let mut command = archive.source.at_low_priority(program);
-    command.args(["--no-password", "--username=postgres"]);
+    command
+        .arg("--no-password")
+        .arg(format!("--username={}", archive.source.superuser()));
     if let Some(folder) = socket.parent() {
         command.arg(format!("--host={}", folder.display()));
     }

@@ -22,7 +22,9 @@ pub(super) fn history(data_dir: &Path, timeline: TimelineId) -> Option<(Timeline
 pub(super) fn to_give(data_dir: &Path, name: WalName, system_id: SystemId) -> Option<(Vec<u8>, String)> {
     let content = match name {
         WalName::History(timeline) => history(data_dir, timeline)?.1,
-        WalName::Segment(_) if is_whole(data_dir, name) => os_account::read(place(data_dir, name)).ok()?,
+        WalName::Segment(_) if is_whole(data_dir, name) => {
+            os_account::read_large(place(data_dir, name)).ok()?
+        }
         WalName::Segment(_) | WalName::Partial(_) | WalName::Label(..) => return None,
     };
     let checked = WalFileContent::check(name, system_id, content.clone()).ok()?;

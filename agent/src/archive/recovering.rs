@@ -272,7 +272,8 @@ async fn aside(open: &Open, name: WalName) -> Option<Vec<u8>> {
     let continues = order.reach.0 == segment.timeline && !order.hole_beyond;
     let folder = open.aside_wal.clone().filter(|_| continues)?;
     let system_id = order.incarnation.parse().ok().map(agent_core::pg::SystemId)?;
-    let reading = tokio::task::spawn_blocking(move || os_account::read(folder.join(name.to_string())).ok());
+    let reading =
+        tokio::task::spawn_blocking(move || os_account::read_large(folder.join(name.to_string())).ok());
     let content = reading.await.ok().flatten()?;
     // A file that was made ready for later has another address in it.
     WalFileContent::check(name, system_id, content.clone()).ok()?;

@@ -23,6 +23,7 @@ pub(super) const PORT: u16 = 5432;
 /// The folder, and the server in it once there is one.
 pub(super) struct Scratch {
     folder: PathBuf,
+    pub(super) superuser: String,
     server: Option<Child>,
     /// Let go of when everything is removed: the next one has the same folder.
     alone: Option<OwnedMutexGuard<()>>,
@@ -30,11 +31,16 @@ pub(super) struct Scratch {
 
 impl Scratch {
     /// An empty one; whatever was left of another is removed.
-    pub(super) fn make(config: &ArchiveConfig, alone: OwnedMutexGuard<()>) -> Result<Scratch, String> {
+    pub(super) fn make(
+        config: &ArchiveConfig,
+        superuser: &str,
+        alone: OwnedMutexGuard<()>,
+    ) -> Result<Scratch, String> {
         let folder = place(config);
         clear(&folder)?;
         let scratch = Scratch {
             folder,
+            superuser: superuser.to_owned(),
             server: None,
             alone: Some(alone),
         };
@@ -106,7 +112,7 @@ impl Scratch {
             Ok(Some(status)) => status.to_string(),
             Err(error) => error.to_string(),
         };
-        let log = os_account::read_to_string(self.log()).unwrap_or_default();
+        let log = os_account::read_log(self.log(), 0).unwrap_or_default();
         let said = telling_lines(&redact::server_log(&log), 6).join(" | ");
         Some(format!("temporary server exited ({ended}): {said}"))
     }

@@ -102,7 +102,7 @@ pub(super) struct Server(Client);
 
 impl Server {
     pub(super) async fn connect(scratch: &Scratch, database: &str) -> Result<Server, String> {
-        let target = Target::socket(scratch.sockets(), PORT, "postgres")
+        let target = Target::socket(scratch.sockets(), PORT, &scratch.superuser)
             .with("dbname", database)
             .with("connect_timeout", ANSWER.as_secs().to_string())
             .with_user_search_path();

@@ -97,6 +97,10 @@ impl Instance {
 }
 
 impl BackupSource for Instance {
+    fn superuser(&self) -> &str {
+        &self.config().superuser
+    }
+
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
         Box::pin(async move { self.source_facts().await.map_err(|error| error.to_string()) })
     }

@@ -82,7 +82,7 @@ impl Instance {
                 break;
             }
             if begun.elapsed() > STARTS_WITHIN && !copy.join("postmaster.pid").exists() {
-                let text = os_account::read_to_string(&log).unwrap_or_default();
+                let text = os_account::read_log(&log, 0).unwrap_or_default();
                 let said = telling_lines(&redact::server_log(&text), 4).join(" | ");
                 return Err(PgError::StartFailed { said, log });
             }

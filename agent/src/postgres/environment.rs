@@ -25,7 +25,13 @@ impl Environment {
         let Some(path) = path else {
             return Ok(Environment::default());
         };
-        let text = limits::read_to_string(path).map_err(PgError::file("read", path))?;
+        // The account receives the values, so it must not be able to make root read another file.
+        let text = if os_account::only_root_can_modify(path) {
+            limits::read_to_string(path)
+        } else {
+            os_account::read_to_string(path)
+        };
+        let text = text.map_err(PgError::file("read", path))?;
         parse(&text).map_err(|error| PgError::Setting {
             name: "environment_file".to_owned(),
             why: format!("in file \"{}\", {error}", path.display()),

@@ -435,7 +435,7 @@ fn lists(place: &Path) -> String {
     };
     let mut told = String::new();
     for list in entries(newest).filter(|path| path.extension().is_some_and(|ending| ending == "txt")) {
-        let text = os_account::read_to_string(&list).unwrap_or_default();
+        let text = os_account::read_log(&list, 0).unwrap_or_default();
         for line in text.lines().filter(|line| !line.trim().is_empty()).take(FOUND) {
             told.push_str(" | ");
             told.push_str(line.trim());

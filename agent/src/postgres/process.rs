@@ -356,13 +356,11 @@ impl Instance {
         let before = self.memory().logs_before();
         let mut text = String::new();
         for (path, _) in self.logs() {
-            let content = os_account::read(&path).unwrap_or_default();
             let from = before
                 .iter()
                 .find(|(known, _)| *known == path)
                 .map_or(0, |(_, length)| *length);
-            let new = usize::try_from(from).ok().and_then(|from| content.get(from..));
-            text.push_str(&String::from_utf8_lossy(new.unwrap_or_default()));
+            text.push_str(&os_account::read_log(&path, from).unwrap_or_default());
         }
         text
     }
@@ -371,7 +369,7 @@ impl Instance {
     pub(super) fn log_tail(&self) -> (String, PathBuf) {
         let newest = self.logs().into_iter().find(|(_, length)| *length > 0);
         let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
-        let bytes = os_account::read(&path).unwrap_or_default();
+        let bytes = os_account::read_log(&path, 0).unwrap_or_default().into_bytes();
         let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL)..]).into_owned();
         (
             telling_lines(&redact::server_log(&tail), TAIL_LINES).join(" | "),

@@ -2,7 +2,6 @@
 
 use crate::refusal::refuse;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tonic::{Code, Status};
 
@@ -28,41 +27,11 @@ pub(super) async fn require_trusted(directory: String, account: (u32, u32)) -> R
 
 fn resolve(directory: &Path, account: (u32, u32)) -> io::Result<Option<String>> {
     let directory = directory.canonicalize()?;
-    let mut paths = vec![directory.clone()];
-    for program in PROGRAMS {
-        paths.push(directory.join(program).canonicalize()?);
-    }
-    for (depth, path) in paths.iter().flat_map(|path| path.ancestors().enumerate()) {
-        let found = path.symlink_metadata()?;
-        if !is_protected((found.uid(), found.gid()), found.mode(), depth > 0, account) {
+    let programs = PROGRAMS.map(|program| directory.join(program));
+    for path in std::iter::once(&directory).chain(&programs) {
+        if !os_account::is_protected(path, account)? {
             return Ok(None);
         }
     }
     Ok(directory.to_str().map(str::to_owned))
-}
-
-fn is_protected(owner: (u32, u32), mode: u32, is_ancestor: bool, account: (u32, u32)) -> bool {
-    let others_write = if [0, account.1].contains(&owner.1) {
-        0o002
-    } else {
-        0o022
-    };
-    let sticky = is_ancestor && mode & 0o1000 != 0;
-    [0, account.0].contains(&owner.0) && (sticky || mode & others_write == 0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn binaries_that_other_users_can_modify_are_not_trusted() {
-        let account = (26, 26);
-        assert!(is_protected((0, 0), 0o755, false, account));
-        assert!(is_protected(account, 0o775, false, account));
-        assert!(is_protected((0, 0), 0o1777, true, account));
-        assert!(!is_protected((0, 0), 0o1777, false, account));
-        assert!(!is_protected((0, 100), 0o775, true, account));
-        assert!(!is_protected((1000, 0), 0o755, true, account));
-    }
 }

@@ -5,6 +5,7 @@ use super::{Args, planned, restore, tablespaces};
 use crate::failure::Failure;
 use crate::pg_tools::PostgresSection;
 use agent_core::pg::telling_lines;
+use agent_core::redact;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -142,8 +143,8 @@ impl Scratch {
     async fn is_recovered(&mut self) -> Result<bool, Failure> {
         let ended = self.server.as_mut().map(Child::try_wait);
         if let Some(Ok(Some(status))) = ended {
-            let log = os_account::read_to_string(self.folder.join("log")).unwrap_or_default();
-            let said = telling_lines(&log, 8).join("\n");
+            let log = os_account::read_log(self.folder.join("log"), 0).unwrap_or_default();
+            let said = telling_lines(&redact::server_log(&log), 8).join("\n");
             return Err(Failure::local(format!(
                 "the restored server exited ({status}):\n{said}"
             )));

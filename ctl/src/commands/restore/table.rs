@@ -5,6 +5,7 @@ use super::scratch::{PORT, Scratch};
 use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
+use crate::pg_tools;
 use serde::Serialize;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -26,7 +27,7 @@ pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(),
     };
     let scratch = Scratch::restore(args, below).await?;
     eprintln!("extracting data with pg_dump");
-    let mut dump = Command::new(scratch.program("pg_dump"));
+    let mut dump = pg_tools::command(&scratch.program("pg_dump"));
     dump.args(["--format=custom", "--no-password"])
         .arg(format!("--username={}", scratch.postgres.superuser()))
         .arg(format!("--host={}", scratch.socket_dir().display()))
@@ -125,7 +126,7 @@ fn load(scratch: &Scratch, mut dump: Command, target: &str, args: &Args) -> Resu
         .stdout
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
-    let mut load = Command::new(scratch.program("pg_restore"));
+    let mut load = pg_tools::command(&scratch.program("pg_restore"));
     load.args(["--exit-on-error", "--single-transaction", "--no-password"]);
     load.envs(scratch.postgres.default_role(&scratch.program("psql"), target));
     if args.clean {
