@@ -90,6 +90,14 @@ async fn drivers_find_the_primary_after_a_secret_rotation_a_switchover_and_a_han
         ensure!(connect(program, dsn).await? == "primary", "{dsn}");
     }
 
+    // Steps 3 and 4 of the rotation: update the CA file, then remove the old secret.
+    dsn(&cluster, "python", "primary", &ca_file).await?;
+    set_secrets(&cluster, [&new, ""]).await?;
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    for (program, dsn, _) in &clients {
+        ensure!(connect(program, dsn).await? == "primary", "{dsn}");
+    }
+
     // The former primary is the first host in every string.
     cluster.node(&first).signal_postmaster(Signal::SIGSTOP)?;
     for (program, dsn, _) in clients.iter().filter(|(_, _, skips_hung_host)| *skips_hung_host) {

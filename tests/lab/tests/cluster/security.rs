@@ -5,6 +5,7 @@ use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, new_secret, security, sql, wait_until};
 use nix::sys::signal::Signal;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use tokio::io::AsyncWriteExt;
@@ -78,6 +79,9 @@ async fn taken_back(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
         })
         .await?;
     }
+    let secret = cluster.secret.clone();
+    let (code, said) = pgctl(cluster, secret.as_deref(), &["access", "revoke", "bert"]).await?;
+    ensure!(code == 0 && said.contains("no current credential"), "{said}");
     invited(cluster).await?;
     let again = access(cluster, "viewer").await?;
     let (code, said) = pgctl(cluster, Some(&again), &["list"]).await?;
@@ -191,6 +195,15 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
     let first = scene.first.clone();
     let next = scene.others[0].clone();
     let switchover = ["switchover", "--to", &next, "--yes"];
+    let untrusted = lab.dir().join("untrusted");
+    std::fs::create_dir(&untrusted)?;
+    std::fs::set_permissions(&untrusted, std::fs::Permissions::from_mode(0o777))?;
+    for program in ["postgres", "initdb"] {
+        std::fs::write(untrusted.join(program), "")?;
+    }
+    let bin_dir = untrusted.to_str().context("a path")?;
+    let plan = ["upgrade", "plan", "--to", "18", "--bin-dir", bin_dir];
+    let check = ["config", "check", "postgres.hba=host all @users all reject"];
     for (shown, args, code, expected) in [
         (None, &["list"][..], 4, "--secret-file"),
         (None, &switchover[..], 4, "--secret-file"),
@@ -203,6 +216,8 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
             1,
             "requires role \"admin\"",
         ),
+        (Some(&operator), &plan[..], 1, "that an operator may run"),
+        (Some(&viewer), &check[..], 1, "includes a file requires role"),
         (Some(&operator), &switchover[..], 0, next.as_str()),
     ] {
         let (ended, said) = pgctl(cluster, shown.map(PathBuf::as_path), args).await?;
