@@ -19,8 +19,10 @@ pub struct RemoteServer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum RemoteState {
-    /// No TCP connection could be opened.
+    /// The machine did not answer.
     Unreachable,
+    /// The machine answered, but nothing listens on the port.
+    Stopped,
     /// The server accepts TCP connections, but the login or the query failed.
     Unknown {
         error: String,
@@ -86,7 +88,7 @@ pub fn may_promote(system: SystemId, ours: Position, others: &[RemoteServer]) ->
     for server in others {
         let address = server.address.clone();
         match &server.state {
-            RemoteState::Unreachable => {}
+            RemoteState::Unreachable | RemoteState::Stopped => {}
             RemoteState::Primary { system_id } | RemoteState::Standby { system_id, .. }
                 if *system_id != system => {}
             RemoteState::Primary { .. } => return Err(Obstacle::Primary(address)),
@@ -121,6 +123,14 @@ pub fn may_promote(system: SystemId, ours: Position, others: &[RemoteServer]) ->
         }
     }
     missing_wal.map_or(Ok(()), Err)
+}
+
+/// Whether the other site only looks lost: none of its servers answers, but a machine is up and may be restarting one.
+#[must_use]
+pub fn may_be_restarting(others: &[RemoteServer]) -> bool {
+    let mut states = others.iter().map(|server| &server.state);
+    states.clone().any(|state| *state == RemoteState::Stopped)
+        && states.all(|state| matches!(state, RemoteState::Stopped | RemoteState::Unreachable))
 }
 
 /// Whether the other site has been promoted already, so that there is nothing to hand over.

@@ -15,6 +15,8 @@ use tonic::{Response, Status};
 
 /// How long the other site may take to receive the WAL that exists when `site follow` is requested.
 const CATCH_UP: Duration = Duration::from_secs(3);
+/// How long the other site's servers must stay stopped before a promotion takes them for lost.
+const RESTART: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Checks and commits a request to follow another site or to be promoted.
@@ -71,7 +73,14 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     let (Some(following), Some(system)) = (following, state.system_id) else {
         return Ok(());
     };
-    let others = service.server.probe_site(following.site.clone()).await;
+    let deadline = Instant::now() + RESTART;
+    let others = loop {
+        let others = service.server.probe_site(following.site.clone()).await;
+        if !handover::may_be_restarting(&others) || Instant::now() >= deadline {
+            break others;
+        }
+        tokio::time::sleep(POLL).await;
+    };
     let view = service.overview.view();
     let is_running = |node| {
         service

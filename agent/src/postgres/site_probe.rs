@@ -23,9 +23,10 @@ impl Instance {
     pub async fn probe_site(&self, site: &OtherSite) -> Vec<RemoteServer> {
         join_all(site.servers.iter().map(|(host, port)| async move {
             let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), *port))).await;
-            let state = match connected.is_ok_and(|stream| stream.is_ok()) {
-                true => self.identify_remote(site, host, *port).await,
-                false => RemoteState::Unreachable,
+            let state = match connected.map(|stream| stream.map(drop)) {
+                Ok(Ok(())) => self.identify_remote(site, host, *port).await,
+                Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => RemoteState::Stopped,
+                Ok(Err(_)) | Err(_) => RemoteState::Unreachable,
             };
             RemoteServer {
                 address: format!("{host}:{port}"),

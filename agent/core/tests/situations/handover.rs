@@ -1,7 +1,9 @@
 //! Writes move between sites only on evidence from the other site's servers.
 
 use crate::fixtures::{SYSTEM, at};
-use agent_core::handover::{Obstacle, RemoteServer, RemoteState, has_received, has_unknown_wal, may_promote};
+use agent_core::handover::{
+    Obstacle, RemoteServer, RemoteState, has_received, has_unknown_wal, may_be_restarting, may_promote,
+};
 use agent_core::pg::SystemId;
 use agent_core::view::Server;
 
@@ -83,4 +85,12 @@ fn a_stopped_server_may_have_wal_unless_it_has_no_data() {
     assert!(has_unknown_wal(&Server::Down));
     assert!(has_unknown_wal(&Server::Starting));
     assert!(!has_unknown_wal(&Server::NoData));
+}
+
+#[test]
+fn a_site_may_be_restarting_if_only_its_machines_answer() {
+    let restarting = |a, b| may_be_restarting(&[server("a", a), server("b", b)]);
+    assert!(restarting(RemoteState::Stopped, RemoteState::Unreachable));
+    assert!(!restarting(RemoteState::Unreachable, RemoteState::Unreachable));
+    assert!(!restarting(RemoteState::Stopped, standby(5, 300, false)));
 }

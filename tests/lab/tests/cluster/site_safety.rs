@@ -5,6 +5,7 @@ use crate::scene::{RECOVERY, refused, until_value, with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 const COUNT: &str = "SELECT count(*) FROM goods";
 const PROMOTE: [&str; 3] = ["site", "promote", "--yes"];
@@ -61,7 +62,7 @@ pub async fn two_sites(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
     let lab = Lab::new()?;
-    let (east, mut west) = two_sites(&lab, |cluster| cluster).await?;
+    let (mut east, mut west) = two_sites(&lab, |cluster| cluster).await?;
     let follow = ["site", "follow", &conninfo(&west), "--yes"];
     west.node_mut("n1").power_off()?;
     refused(&east, &follow, "other-site-not-ready").await?;
@@ -70,7 +71,13 @@ async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
     east.pgctl_ok(&[&follow[..], &["--force"]].concat()).await?;
     west.start().await?;
     until_value(server(&west), COUNT, "1000").await?;
-    refused(&west, &PROMOTE, "site-lacks-wal").await?;
+    // The former primary is the only server with the last row, and it is between a stop and a start.
+    east.node_mut("n1").power_off()?;
+    let restart = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        east.start().await
+    };
+    tokio::try_join!(refused(&west, &PROMOTE, "site-lacks-wal"), restart)?;
 
     // The hint's remedy works.
     east.pgctl_ok(&PROMOTE).await?;
