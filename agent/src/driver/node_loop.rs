@@ -30,6 +30,9 @@ const SLOTS: Duration = Duration::from_secs(2);
 const STEADY: Duration = Duration::from_secs(3);
 /// For how long a standby that does not stream is watched closely.
 const CONNECTS: Duration = Duration::from_secs(10);
+/// PostgreSQL tries `restore_command` before it streams. For this long after a change of primary the command is interrupted,
+/// because the first commit waits for a standby.
+const STREAM_FIRST: Duration = Duration::from_secs(5);
 /// How old another node's report may be.
 pub(super) const REPORT_FRESH: Duration = Duration::from_secs(3);
 
@@ -50,6 +53,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut postmaster = server.instance.postmaster();
     let mut slots_at = node.clock.now();
     let mut last_epoch = Epoch(0);
+    let mut stream_first_until = None;
     let mut work = AtWork::default();
     loop {
         let now = node.clock.now();
@@ -65,8 +69,13 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         let doing = work.what(&node);
         let pg = look(&node, server, now, doing.is_some()).await;
         if current.epoch != last_epoch {
+            stream_first_until = Some(now.plus(STREAM_FIRST)).filter(|_| last_epoch != Epoch(0));
             last_epoch = current.epoch;
             forget_epoch(&node);
+        }
+        let connects = matches!(&pg.server, Server::Standby(standby) if standby.receiver.is_none());
+        if connects && stream_first_until.is_some_and(|until| now < until) {
+            server.instance.interrupt_restore_command();
         }
         remember(&node, &current, &pg);
         super::replay_conflicts::resolve(&node, &current, &pg);
@@ -124,7 +133,11 @@ async fn look(node: &Node, server: &ServerSide, now: MonoTime, at_work: bool) ->
     {
         return last.as_ref().clone();
     }
-    let mut pg = server.instance.observe().await;
+    let state = node.consensus.state();
+    let mut pg = match state.holder.is_some() && state.promotion.is_none() {
+        true => server.instance.observe_patiently().await,
+        false => server.instance.observe().await,
+    };
     pg.vitals = server.vitals.borrow().clone();
     let desk = node.desk();
     if let Some(job) = &desk.job {

@@ -272,7 +272,7 @@ async fn cut_off(node: &Arc<Node>, server: &ServerSide, epoch: Epoch) -> Release
         tracing::warn!("could not disconnect the standby from its upstream: another action is in progress");
         return Release::default();
     };
-    let seen = server.instance.observe_for_pledge().await;
+    let seen = server.instance.observe_patiently().await;
     let of_these_data = |position: Option<Position>| Release {
         data: seen.data,
         ..Release::at(position.filter(|_| seen.strayed.is_none()))

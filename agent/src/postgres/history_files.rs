@@ -62,11 +62,19 @@ impl Instance {
     /// to a shared archive, and a standby would follow it. The WAL receiver fetches the upstream's history files instead.
     ///
     /// A standby cluster is exempt: while its source is unreachable, only the archive has the source's new timelines.
+    ///
+    /// PostgreSQL shuts down if the command dies of a signal. The outer shell reports SIGKILL as a missing file instead, so
+    /// that a pledge can interrupt a slow command.
     pub(super) fn standby_restore_command(&self, conf: &ServerConf) -> Option<String> {
         let command = self.said(conf).remove("restore_command")?;
-        let outside = conf.upstream.as_ref().is_some_and(|upstream| upstream.outside);
-        (conf.recovery.is_none() && !outside && !command.trim().is_empty())
-            .then(|| format!("case %f in *.history) exit 1;; esac; {command}"))
+        let filter = match &conf.upstream {
+            Some(upstream) if upstream.outside => "",
+            _ => "case %f in *.history) exit 1;; esac; ",
+        };
+        (conf.recovery.is_none() && !command.trim().is_empty()).then(|| {
+            let command = pg_quote::shell_word(&command);
+            format!("{filter}/bin/sh -c {command}; status=$?; [ $status = 137 ] && exit 1; exit $status")
+        })
     }
 
     /// Durably writes a placeholder for each of `timelines`.

@@ -138,8 +138,8 @@ impl Instance {
         self.observe_within(SERVER_DEADLINE).await
     }
 
-    /// Like [`Instance::observe`], but waits longer for a slow server.
-    pub async fn observe_for_pledge(&self) -> PgObservation {
+    /// Like [`Instance::observe`], but waits longer for a slow server. A change of primary cannot do without the answer.
+    pub async fn observe_patiently(&self) -> PgObservation {
         self.observe_within(PLEDGE_QUERY_TIMEOUT).await
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const DOING: &str = "replay the received WAL";
 const POLL: Duration = Duration::from_millis(5);
-const SQL_TIMEOUT: Duration = Duration::from_secs(1);
+const SQL_TIMEOUT: Duration = super::observe::PLEDGE_QUERY_TIMEOUT;
 /// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it waiting
 /// for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the limit.
 const UNREADABLE_AFTER: u32 = 400;

@@ -1,6 +1,7 @@
 //! Cutting a standby off its upstream: the half of a pledge that happens in the server.
 
 use super::observe::PLEDGE_QUERY_TIMEOUT;
+use super::proc_table::Process;
 use super::{Instance, PgError, ServerConf};
 use agent_core::pg::Position;
 use nix::sys::signal::{Signal, kill};
@@ -12,8 +13,8 @@ const POLL: Duration = Duration::from_millis(1);
 const NUDGE_AFTER: Duration = Duration::from_millis(100);
 /// For how long the walreceiver must have been seen gone.
 const QUIET: Duration = Duration::from_millis(5);
-/// How long a `restore_command` that is under way may take once the server follows nobody.
-const RESTORE_COMMAND_WITHIN: Duration = Duration::from_millis(500);
+/// How long the shell around an interrupted `restore_command` may take to exit.
+const RESTORE_SHELL_WITHIN: Duration = Duration::from_secs(3);
 const DEADLINE: Duration = Duration::from_secs(5);
 
 impl Instance {
@@ -73,29 +74,37 @@ impl Instance {
         self.caught_up_position(DEADLINE).await
     }
 
-    /// Ends a `restore_command` of the operator's that does not come back, as on an archive that is gone: the replay, and so a
-    /// promotion, would wait for it. The server ends with it, and starts again without that command.
-    async fn end_restore_command(&self) {
-        if self.config().wal_commands.is_some() {
-            return;
+    /// The shells in which the startup process is running the operator's `restore_command`.
+    fn restore_shells(&self) -> Vec<Process> {
+        let postmaster = self
+            .postmaster_process()
+            .filter(|_| self.config().wal_commands.is_none());
+        let children = postmaster.iter().flat_map(Process::children);
+        let startup = children.filter(|child| child.is_one_of(&["startup"]));
+        startup.flat_map(|startup| startup.children()).collect()
+    }
+
+    /// Kills the operator's `restore_command`, if it is running. Its shell survives and reports a missing file: see
+    /// [`Instance::standby_restore_command`].
+    pub fn interrupt_restore_command(&self) {
+        for process in self.restore_shells().iter().flat_map(descendants) {
+            process.signal(Signal::SIGKILL);
         }
-        let running = || {
-            let processes = self.target().processes().unwrap_or_default();
-            let startup = processes
-                .into_iter()
-                .find(|process| process.is_backend() && process.title().contains("startup"));
-            startup.map(|startup| startup.children()).unwrap_or_default()
-        };
+    }
+
+    /// Ends the operator's `restore_command`, which would delay replay and promotion. If its shell must be killed too, the
+    /// server restarts.
+    async fn end_restore_command(&self) {
         let begun = Instant::now();
-        while !running().is_empty() {
-            if begun.elapsed() >= RESTORE_COMMAND_WITHIN {
-                for process in running() {
-                    tracing::warn!(command = process.title(), "killed a hung restore_command");
-                    // If it has ended meanwhile, all is well.
-                    let _ = kill(Pid::from_raw(process.pid), Signal::SIGKILL);
-                }
+        while let shells = self.restore_shells()
+            && !shells.is_empty()
+        {
+            if begun.elapsed() >= RESTORE_SHELL_WITHIN {
+                tracing::warn!("killed a hung restore_command; the server restarts");
+                shells.iter().for_each(|shell| shell.signal(Signal::SIGKILL));
                 return;
             }
+            self.interrupt_restore_command();
             tokio::time::sleep(POLL).await;
         }
     }
@@ -124,4 +133,11 @@ impl Instance {
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
     }
+}
+
+fn descendants(process: &Process) -> Vec<Process> {
+    let mut found = process.children();
+    let below: Vec<Process> = found.iter().flat_map(descendants).collect();
+    found.extend(below);
+    found
 }

@@ -6,11 +6,13 @@ use super::{Instance, PgError, control_file, durable_file, wal_files};
 use agent_core::pg::{ControlFile, Lsn};
 use std::collections::BTreeMap;
 
-/// `restart_lsn` in a replication slot's state file, at the same offset in PostgreSQL 13 to 18.
+/// `restart_lsn` in a replication slot's state file, at the same offset in PostgreSQL 13 to 18. It is zero if the slot
+/// retains no WAL. The next field marks an invalidated slot, which retains none.
 fn restart_lsn(state: &[u8]) -> Option<Lsn> {
     let checksum = u32::from_ne_bytes(state.get(4..8)?.try_into().ok()?);
     let lsn = u64::from_ne_bytes(state.get(96..104)?.try_into().ok()?);
-    (checksum == crc32c::crc32c(state.get(8..)?)).then_some(Lsn(lsn))
+    let invalidated = state.get(104..108)? != [0; 4];
+    (checksum == crc32c::crc32c(state.get(8..)?)).then_some(Lsn(if invalidated { 0 } else { lsn }))
 }
 
 /// The end position in the name of a WAL summary file.

@@ -293,10 +293,11 @@ async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_successor_is_chosen_although_every_query_on_the_standbys_is_slow() -> Result<()> {
+async fn a_failover_completes_although_every_query_on_the_standbys_is_slow() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "slow").await?;
-    // Each response takes longer than the interval at which the coordinator repeats its request for a pledge.
+    let opened = events(&cluster, "gate-opened").await?.len();
+    // Each response takes longer than the routine status timeout, and than the interval between requests for a pledge.
     let mut strace = tokio::process::Command::new("strace");
     strace.args([
         "-qq",
@@ -306,7 +307,7 @@ async fn a_successor_is_chosen_although_every_query_on_the_standbys_is_slow() ->
         "-e",
         "trace=sendto",
         "-e",
-        "inject=sendto:delay_enter=450000",
+        "inject=sendto:delay_enter=700000",
     ]);
     for name in ["n2", "n3"] {
         let postmaster = cluster.node(name).postmaster_pid().context("no server")?;
@@ -319,10 +320,9 @@ async fn a_successor_is_chosen_although_every_query_on_the_standbys_is_slow() ->
         .kill_on_drop(true)
         .spawn()
         .context("could not run strace")?;
-    let before = epoch(&cluster).await?;
     cluster.node_mut("n1").power_off()?;
-    wait_until("the next epoch is granted", RECOVERY, || async {
-        ensure!(epoch(&cluster).await? != before);
+    wait_until("a standby accepts writes", RECOVERY, || async {
+        ensure!(events(&cluster, "gate-opened").await?.len() > opened);
         Ok(())
     })
     .await?;
@@ -330,4 +330,23 @@ async fn a_successor_is_chosen_although_every_query_on_the_standbys_is_slow() ->
     strace.kill().await?;
     let primary = successor(&cluster).await?;
     until_value(cluster.node(primary).pg_address()?, COUNT, "1000").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_restore_command_restarts_no_standby_in_a_switchover_or_failover() -> Result<()> {
+    let lab = Lab::new()?;
+    let slow = r#"test -n '%f' && sleep 3600 # an unreachable archive"#;
+    let mut cluster = Cluster::builder(&lab, "restoring").timing("default").build()?;
+    with_goods(&mut cluster).await?;
+    cluster
+        .pgctl_ok(&["config", "set", &format!("postgres.restore_command={slow}")])
+        .await?;
+    let reader = session(cluster.node("n3"), "postgres", "").await?;
+    let target = session(cluster.node("n2"), "postgres", "").await?;
+    cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
+    target.batch_execute(INSERT).await?;
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.node_mut("n2").power_off()?;
+    cluster.wait_for_primary(RECOVERY).await?;
+    until_true(&reader, "SELECT count(*) = 1001 FROM goods").await
 }
