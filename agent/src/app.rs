@@ -20,7 +20,7 @@ use crate::fencing::{Fencer, Hold};
 use crate::guard_command::kill_by;
 use crate::lease::{self, Fences, Lease};
 use crate::links::{Connector, keep_in_step, let_in, trust};
-use crate::neighbours::{Hooks, Poolers};
+use crate::neighbours::{Hooks, PoolerNews, Poolers};
 use crate::ports::{Consensus, Overview, SchemaServer, WalCommands};
 use crate::postgres::Instance;
 use crate::rollout::{RolloutService, Rollouts};
@@ -29,6 +29,7 @@ use crate::stopping::{self, EndsWith, Stoppable, consensus_failed, ended_without
 use crate::upgrade::{NodeFile, UpgradeService, Upgrades};
 use crate::{endpoints, hardening, incarnation, notify, telemetry};
 use agent_core::cluster::ClusterState;
+use agent_core::decide::node::Effect;
 use agent_core::health::{HealthSnapshot, Instants};
 use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
@@ -297,15 +298,30 @@ impl Agent<'_> {
             .clone()
             .filter(|_| !self.config.is_witness())
         {
-            let own = node.clone();
-            run_task(tasks, addresses.follow(move || own.serves(), stop.clone()));
+            let (own, reporting) = (node.clone(), node.clone());
+            let report = move |error| reporting.report_effect(Effect::VirtualIp, error);
+            run_task(
+                tasks,
+                addresses.follow(move || own.serves(), report, stop.clone()),
+            );
         }
         if !self.config.poolers.is_empty() && !self.config.is_witness() {
-            let poolers = Arc::new(Poolers::new(self.config.poolers.clone()));
+            let weak = Arc::downgrade(node);
+            let tell = move |news| match (weak.upgrade(), news) {
+                (Some(node), PoolerNews::Resumed(after)) => {
+                    let text = format!("PgBouncer clients were paused for {} ms", after.as_millis());
+                    note(&node, "pgbouncer-goes-on", text);
+                }
+                (Some(node), PoolerNews::Health(error)) => node.report_effect(Effect::Poolers, error),
+                (None, _) => {}
+            };
+            let poolers = Arc::new(Poolers::new(
+                self.config.poolers.clone(),
+                node.consensus.clone(),
+                tell,
+            ));
             let _ = node.poolers.set(poolers.clone());
-            let telling = node.clone();
-            let tell = move |text| note(&telling, "pgbouncer-goes-on", text);
-            run_task(tasks, poolers.keep(node.consensus.clone(), stop.clone(), tell));
+            run_task(tasks, poolers.run(stop.clone()));
         }
     }
 

@@ -130,3 +130,10 @@ groups:
         annotations:
           summary: "The agent on {{ $labels.name }} accepts all requests without authentication"
           action: "Enable authentication as described in docs/security.md."
+      - alert: PgctlCheckFailing
+        expr: pgctl_check_failing{check=~"poolers-respond|virtual-ip-works|passwords-applied|commits-reach-another-site"} == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The check {{ $labels.check }} fails on {{ $labels.name }}"
+          action: "Run `pgctl explain`."

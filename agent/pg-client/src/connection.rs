@@ -13,6 +13,9 @@ const MESSAGE_MAX: usize = 4 << 20;
 /// Rows as text; `None` is NULL.
 pub type Rows = Vec<Vec<Option<String>>>;
 
+/// One row as text, by column name.
+pub type Record = BTreeMap<String, String>;
+
 /// A socket, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
@@ -98,13 +101,30 @@ impl Connection {
 
     /// Runs `command` exactly as given.
     pub async fn command(&mut self, command: &str) -> Result<Rows, Error> {
+        Ok(self.table(command).await?.1)
+    }
+
+    /// The rows of `command` by column name, without NULLs. For results whose columns depend on the server's version.
+    pub async fn records(&mut self, command: &str) -> Result<Vec<Record>, Error> {
+        let (names, rows) = self.table(command).await?;
+        let record = |row: Vec<Option<String>>| {
+            let cells = names.iter().zip(row);
+            cells
+                .filter_map(|(name, value)| Some((name.clone(), value?)))
+                .collect()
+        };
+        Ok(rows.into_iter().map(record).collect())
+    }
+
+    async fn table(&mut self, command: &str) -> Result<(Vec<String>, Rows), Error> {
         self.send_query(command).await?;
-        let mut rows = Vec::new();
+        let (mut names, mut rows) = (Vec::new(), Vec::new());
         loop {
             match self.receive().await? {
                 b'D' => rows.push(columns(&self.body).ok_or_else(|| Error::unexpected(b'D'))?),
-                b'T' | b'C' => {}
-                b'Z' => return Ok(rows),
+                b'T' => names = column_names(&self.body).ok_or_else(|| Error::unexpected(b'T'))?,
+                b'C' => {}
+                b'Z' => return Ok((names, rows)),
                 other => return Err(Error::unexpected(other)),
             }
         }
@@ -136,6 +156,20 @@ pub(crate) fn explain_eof(error: io::Error) -> io::Error {
         io::ErrorKind::UnexpectedEof => io::Error::other("server closed the connection unexpectedly"),
         _ => error,
     }
+}
+
+/// The names in a `RowDescription`; `None` if it is truncated.
+fn column_names(description: &[u8]) -> Option<Vec<String>> {
+    /// The terminator, followed by the table, column number, type, size, modifier and format.
+    const AFTER_NAME: usize = 1 + 18;
+    let (count, mut rest) = description.split_first_chunk::<2>()?;
+    let mut names = Vec::new();
+    for _ in 0..u16::from_be_bytes(*count) {
+        let end = rest.iter().position(|byte| *byte == 0)?;
+        names.push(String::from_utf8_lossy(&rest[..end]).into_owned());
+        rest = rest.get(end + AFTER_NAME..)?;
+    }
+    Some(names)
 }
 
 /// The columns of a `DataRow`; `None` if it is truncated.

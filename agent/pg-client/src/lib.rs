@@ -17,6 +17,6 @@ pub mod tls;
 
 pub use attempt::Ping;
 pub use client::{Client, Driver, text_rows};
-pub use connection::{Connection, Rows, Stream};
+pub use connection::{Connection, Record, Rows, Stream};
 pub use error::{ConnectError, Error, ServerError};
 pub use target::Target;

@@ -4,8 +4,8 @@ use super::refusal;
 use crate::config::{HostPort, nearest};
 use crate::ports::{Consensus, Overview};
 use agent_core::cluster::{
-    Applied, ClusterState, FailoverRisk, MemberKind, SyncRule, Unfit, choose_target, fit_for_switchover,
-    keeps_all_slots,
+    Applied, ClusterState, Command, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, Unfit,
+    choose_target, fit_for_switchover, keeps_all_slots,
 };
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::units::{Size, Span};
@@ -210,4 +210,15 @@ pub(super) fn allow_failover(
         format!("node \"{to}\" may lack acknowledged commits: {bytes} of WAL, written over {span}"),
         "Start the nodes that \"pgctl explain\" lists, or retry with --accept-data-loss.",
     ))
+}
+
+/// The command that cancels a switchover whose primary has not begun to shut down.
+pub(super) fn cancel_preparation(state: &ClusterState) -> Option<Command> {
+    let running = state.switchover.as_ref()?;
+    let preparing = running.phase == SwitchoverPhase::Preparing;
+    preparing.then(|| Command::EndSwitchover {
+        request: running.request.clone(),
+        why: "canceled by an operator".to_owned(),
+        at: crate::wall_time::stamp(),
+    })
 }

@@ -6,7 +6,9 @@
 
 pub use super::control_service::ControlService;
 
-use super::admit::{allow_failover, earlier, leaving_member, member, new_member, switchover_target};
+use super::admit::{
+    allow_failover, cancel_preparation, earlier, leaving_member, member, new_member, switchover_target,
+};
 use super::control_service::understood;
 use super::progress::{Kind, ProgressStream, Watched, follow};
 use super::telling::{self, EventStream};
@@ -113,6 +115,9 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
+        if let Some(cancel) = cancel_preparation(&state).filter(|_| due_unix_ms == 0) {
+            return self.change(cancel).await;
+        }
         understood(&state, "scheduled switchovers")?;
         let to = Some(to).filter(|to| !to.is_empty());
         let planned = PlannedSwitchover {

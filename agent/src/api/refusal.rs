@@ -57,7 +57,7 @@ pub(super) fn of_propose(error: ProposeError) -> Status {
     }
 }
 
-fn of_rejection(rejected: Rejected) -> Status {
+pub(super) fn of_rejection(rejected: Rejected) -> Status {
     match rejected {
         Rejected::Conflict { id, message } if id == "settings-changed" => refuse(
             Code::Aborted,

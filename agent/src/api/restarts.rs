@@ -1,8 +1,8 @@
 //! What an operator orders of several servers at once.
 
-use super::admit::member;
+use super::admit::{earlier, member};
 use super::refusal;
-use agent_core::cluster::{ClusterState, Command, RestartAct};
+use agent_core::cluster::{ClusterState, Command, Procedure, RestartAct};
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
 use proto::control as wire;
@@ -23,12 +23,10 @@ pub(super) fn command(
     } else {
         let nodes = asked.nodes.iter().map(|name| member(state, name));
         let nodes: BTreeSet<_> = nodes.collect::<Result<_, Status>>()?;
-        if let (Some(pause), 0) = (&state.pause, asked.due_unix_ms) {
-            return Err(refusal::conflict(
-                "paused",
-                format!("automation is paused: {}", limits::one_line(&pause.reason)),
-                "Run \"pgctl resume\" first. Servers are not started while the cluster is paused.",
-            ));
+        if asked.due_unix_ms == 0 && earlier(state, &request)?.is_none() {
+            state
+                .may_start(Procedure::Restart)
+                .map_err(refusal::of_rejection)?;
         }
         RestartAct::Order {
             nodes,

@@ -15,7 +15,7 @@ use crate::neighbours::{Hooks, Moment, Poolers};
 use crate::ports::{Consensus, Restores};
 use crate::postgres::{Credentials, Instance, Recovery, ServerConf};
 use agent_core::cluster::{Release, SyncRule};
-use agent_core::decide::node::{BackupSight, Conf, NodeMemory, Rung};
+use agent_core::decide::node::{BackupSight, Conf, Effect, NodeMemory, Rung};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::Lsn;
 use agent_core::reason::Reason;
@@ -337,6 +337,20 @@ impl Node {
     pub(super) fn turn_gate(&self, open: Option<Epoch>) {
         self.desk().memory.gate = open;
         self.gate_turned.notify_one();
+    }
+
+    /// Raises or clears the alert for `effect`.
+    pub fn report_effect(&self, effect: Effect, error: Option<String>) {
+        let before = match error.clone() {
+            Some(error) => self.desk().memory.failing_effects.insert(effect, error),
+            None => self.desk().memory.failing_effects.remove(&effect),
+        };
+        if let (None, Some(error)) = (&before, &error) {
+            tracing::warn!("{error}");
+        }
+        if before != error {
+            self.look_now.notify_one();
+        }
     }
 
     /// The reasons of this node's last decision.

@@ -6,7 +6,7 @@ use super::peers::{Peers, envelope, within};
 use super::reinit::{Request, check_volumes};
 use crate::ports::ServerHere;
 use crate::postgres::Instance;
-use agent_core::cluster::{OtherSite, ServerSettings};
+use agent_core::cluster::{OtherSite, Procedure, ServerSettings};
 use agent_core::handover::RemoteServer;
 use agent_core::ids::NodeId;
 use futures::future::{BoxFuture, join_all};
@@ -44,13 +44,9 @@ impl DriverServer {
         if state.holder == Some(node.id()) {
             return Err("the node is the primary; run \"pgctl switchover\" first".to_owned());
         }
-        if let Some(pause) = &state.pause {
-            return Err(format!(
-                "automation is paused ({}), so the server would not be started again; run \"pgctl \
-                 resume\" first",
-                limits::one_line(&pause.reason)
-            ));
-        }
+        state
+            .may_start(Procedure::Reinit)
+            .map_err(|refusal| refusal.to_string())?;
         match &node.desk().job {
             Some(job) => Err(format!(
                 "{job} is in progress; wait until \"pgctl list\" shows that it has finished"
@@ -142,10 +138,11 @@ impl ServerHere for DriverServer {
             let node = &self.node;
             let server = node.server.as_ref().ok_or("a witness has no server")?;
             self.standby_in_hand()?;
-            if node.consensus.state().holder.is_none() {
+            let state = node.consensus.state();
+            if state.holder.is_none() && !state.follows_another_site() {
                 return Err("there is no primary to copy from yet".to_owned());
             }
-            let epoch = node.consensus.state().epoch;
+            let epoch = state.epoch;
             let check = check_volumes(&server.instance, delete_old_data);
             if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK, check).await {
                 return Err(error.to_string());

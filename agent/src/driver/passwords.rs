@@ -2,9 +2,10 @@
 //! are there go on; a standby that connects in that moment tries again until both sides have the new ones.
 
 use super::node::Node;
+use super::retry_log::Failures;
 use crate::postgres::Credentials;
 use crate::server_config::credentials;
-use agent_core::decide::node::NodeView;
+use agent_core::decide::node::{Effect, NodeView};
 use agent_core::view::Server;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: wat
     let Some(server) = &node.server else { return };
     let mut states = node.consensus.watch();
     let mut pending = false;
+    let mut failures = Failures::default();
     node.desk().credentials = Some(known.clone());
     loop {
         let wanted = credentials(&states.borrow_and_update());
@@ -36,14 +38,21 @@ pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: wat
         if pending {
             // Whoever is at work on the server writes its configuration as well.
             let _hands = server.hands.lock().await;
+            let started = node.clock.now();
             match server.instance.take_up_credentials().await {
                 Ok(()) => {
                     pending = false;
+                    failures = Failures::default();
+                    node.report_effect(Effect::Passwords, None);
                     node.desk().credentials = Some(known.clone());
                     node.look_now.notify_one();
                     tracing::info!("applied new passwords for connections between the cluster's servers");
                 }
-                Err(error) => tracing::debug!(%error, "could not apply the new passwords; retrying"),
+                Err(error) => {
+                    let persistent = failures.record(started, node.clock.now());
+                    let error = format!("could not apply the new passwords: {error}");
+                    node.report_effect(Effect::Passwords, persistent.then_some(error));
+                }
             }
         }
         tokio::select! {

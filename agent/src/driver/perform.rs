@@ -61,6 +61,15 @@ pub(super) async fn perform(
     server: &ServerSide,
     action: NodeAction,
 ) -> Result<(), PerformError> {
+    let stops = action.stops_standby() || matches!(action, NodeAction::Restart | NodeAction::Shutdown { .. });
+    let result = Box::pin(dispatch(node, server, action)).await;
+    if stops && server.instance.postmaster().borrow().is_none() {
+        node.desk().memory.stopped_by_agent = true;
+    }
+    result
+}
+
+async fn dispatch(node: &Arc<Node>, server: &ServerSide, action: NodeAction) -> Result<(), PerformError> {
     match action {
         NodeAction::CreateDatabase => {
             job(node, "initdb", create_database(node.clone()));
@@ -210,7 +219,7 @@ where
                 .or_default()
                 .record(started, now);
             let urgent = persistent || kind == Errand::Fence;
-            warn_if!(urgent, errand = ?kind, error, "could not {}; retrying", kind.action());
+            warn_if!(urgent, error, "could not {}; retrying", kind.action());
             // A failing errand must not be repeated as fast as the loop turns.
             tokio::time::sleep(Duration::from_millis(200)).await;
         } else {
@@ -279,7 +288,13 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
         Err(error) => {
             let mut desk = node.desk();
             desk.memory.broken = server.instance.half_rewound();
-            if error.is_in_the_data() {
+            // The role for a source cluster may lack the privileges for a rewind, but can always take a base backup.
+            let denied = from.outside
+                && matches!(
+                    error,
+                    PgError::Connect { answered: true, .. } | PgError::Sql { .. }
+                );
+            if error.is_in_the_data() || denied {
                 rewind_was_of_no_use(&mut desk, epoch);
             }
             Err(error.into())

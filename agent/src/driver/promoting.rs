@@ -9,6 +9,7 @@ use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::decide::node::{Conf, Grant};
 use agent_core::ids::Epoch;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use std::time::Duration;
 const PROMOTION: Duration = Duration::from_secs(30);
 /// How long one attempt to have the epoch's first row acknowledged may take.
 const FIRST_ROW: Duration = Duration::from_secs(10);
+/// Setting the passwords needs a login, which a usual promotion does without.
+const ROLES_AFTER: Duration = Duration::from_millis(500);
 
 pub(super) async fn promote(
     node: &Arc<Node>,
@@ -115,6 +118,16 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ServerSide, state: &Clu
     });
 }
 
+/// Sets the roles' passwords if the first commit is slow. This server may have missed a rotation, and the standbys that must
+/// confirm the commit could then never log in.
+async fn admit_standbys(server: &ServerSide) -> Infallible {
+    tokio::time::sleep(ROLES_AFTER).await;
+    if let Err(error) = server.instance.ensure_roles().await {
+        tracing::debug!(%error, "could not set the passwords of the agents' roles");
+    }
+    std::future::pending().await
+}
+
 pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), String> {
     let server = server_of(&node).map_err(|error| error.to_string())?;
     let state = node.consensus.state();
@@ -136,11 +149,10 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
             .await
             .map_err(|error| error.to_string())?;
     }
-    let lsn = server
-        .instance
-        .write_epoch_row(epoch, FIRST_ROW)
-        .await
-        .map_err(|error| error.to_string())?;
+    let lsn = tokio::select! {
+        written = server.instance.write_epoch_row(epoch, FIRST_ROW) => written.map_err(|error| error.to_string())?,
+        never = admit_standbys(server) => match never {},
+    };
     let lease = node.lease.status();
     if !(lease.epoch == epoch && lease.valid()) {
         return Err(format!(

@@ -81,7 +81,15 @@ pub(super) async fn set_data_aside(
             return Err(ReinitError::StillBlocked(message.clone()).into());
         }
     }
-    server.instance.check_source(source).await?;
+    if let Err(error) = server.instance.check_source(source).await {
+        if source.outside {
+            // The next attempt goes to the next server of the source cluster.
+            let mut desk = node.desk();
+            desk.memory.job_failed_at = Some(node.clock.now());
+            desk.memory.jobs_failed = desk.memory.jobs_failed.saturating_add(1);
+        }
+        return Err(error.into());
+    }
     let request = {
         let mut desk = node.desk();
         let request = desk.reinit.request.take();
@@ -136,6 +144,8 @@ async fn replace(
     {
         let mut desk = node.desk();
         desk.memory.copy_ordered = false;
+        // The failed rewinds are no reason to delay the copy.
+        desk.memory.job_failed_at = None;
         if let Some(rung) = desk.came_by.take() {
             // The copy from this source could not follow the primary.
             desk.memory.failed_rungs.insert(rung);

@@ -5,6 +5,7 @@
 
 use super::node::{Node, ServerSide};
 use super::perform::{server_of, tell};
+use crate::neighbours::PauseError;
 use crate::postgres::PgError;
 use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Command, Switchover};
@@ -31,7 +32,7 @@ enum Refusal {
     #[error("not ready within {0}: {1}")]
     NotReady(Span, String),
     #[error("could not pause client connections: {0}")]
-    Pooler(String),
+    Pooler(#[from] PauseError),
     #[error("the coordinator did not confirm that the target is ready")]
     NotConfirmed,
 }
@@ -209,30 +210,20 @@ impl Preparer<'_> {
 
     /// Pauses the poolers, reports readiness, and waits for the coordinator.
     async fn pause_clients(&self) -> Result<(), Refusal> {
-        let poolers = self.node.poolers.get();
-        if let Some(poolers) = poolers {
-            poolers.pause().await.map_err(Refusal::Pooler)?;
-        }
+        let _hold = match self.node.poolers.get() {
+            Some(poolers) => Some(poolers.pause(self.server.instance.tcp_backends()).await?),
+            None => None,
+        };
         self.report(false, "waiting for the coordinator");
         self.node.desk().memory.checkpoint_for = Some(self.switchover.request.clone());
         self.node.report_now.notify_one();
         let mut states = self.node.consensus.watch();
         let proceeded = states.wait_for(|state| state.switchover.as_ref() != Some(&self.switchover));
-        let proceeded = tokio::time::timeout(PAUSE_TIMEOUT, proceeded).await.is_ok();
-        let state = self.node.consensus.state();
-        // The switchover may have ended while the poolers were being paused.
-        let aborted = state.switchover.is_none() && state.epoch == self.switchover.epoch;
-        if !proceeded {
+        if tokio::time::timeout(PAUSE_TIMEOUT, proceeded).await.is_err() {
             self.node.desk().memory.checkpoint_for = None;
+            return Err(Refusal::NotConfirmed);
         }
-        if let Some(poolers) = poolers.filter(|_| aborted || !proceeded) {
-            poolers.resume().await;
-        }
-        if proceeded {
-            Ok(())
-        } else {
-            Err(Refusal::NotConfirmed)
-        }
+        Ok(())
     }
 }
 

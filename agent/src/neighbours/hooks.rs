@@ -221,9 +221,12 @@ async fn run(hook: &Hook, event: &Told, consensus: &dyn Consensus) -> Result<(),
         }
         child.wait_with_output().await.map_err(|error| error.to_string())
     };
-    let output = tokio::time::timeout(hook.timeout, work)
-        .await
-        .map_err(|_| format!("timed out after {:?} and was killed", hook.timeout))??;
+    let output = tokio::time::timeout(hook.timeout, work).await.map_err(|_| {
+        format!(
+            "timed out after {} and was killed",
+            agent_core::units::Span(hook.timeout)
+        )
+    })??;
     if output.status.success() {
         return Ok(());
     }

@@ -7,4 +7,4 @@ mod pgbouncer;
 
 pub use address::{Addresses, IpNet};
 pub use hooks::{Hooks, Moment};
-pub use pgbouncer::Poolers;
+pub use pgbouncer::{PauseError, PoolerNews, Poolers};

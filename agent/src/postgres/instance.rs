@@ -201,6 +201,16 @@ impl Instance {
         self.process().pid().and_then(Process::read)
     }
 
+    /// The process IDs of the backends whose clients connected over TCP.
+    #[must_use]
+    pub fn tcp_backends(&self) -> std::collections::BTreeSet<i32> {
+        let postmaster = self.postmaster_process();
+        let children = postmaster.iter().flat_map(Process::children);
+        // The title of such a backend contains "host(port)".
+        let over_tcp = |child: &Process| child.title().contains('(') && !child.is_one_of(&["walsender"]);
+        children.filter(over_tcp).map(|child| child.pid).collect()
+    }
+
     /// The postmaster's children.
     pub(super) fn children(&self) -> Vec<Process> {
         self.postmaster_process()

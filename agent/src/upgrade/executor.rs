@@ -339,6 +339,7 @@ impl Job<'_> {
         let (old, new) = (self.old()?, self.new_side().await?);
         let line = connect(self.room, &new.agent).await?;
         tell_new_side(&line, &new, self.upgrade.new_side()).await?;
+        self.release_poolers(self.upgrade);
         let databases = self.databases(&old).await?;
         turnover::reverse(&new, &old, &databases).await?;
         let diverged = super::continuity::lost_commits_since(&new, self.upgrade.phase_since);

@@ -89,7 +89,10 @@ impl Job<'_> {
             session.rows("CHECKPOINT").await.map_err(|error| error.message)
         };
         match ready.await {
-            Ok(_) => self.begin(UpgradePhase::Stopping).await.map(drop),
+            Ok(_) => self
+                .begin(UpgradePhase::Stopping, self.server.tcp_backends())
+                .await
+                .map(drop),
             Err(why) => {
                 self.note(&format!("could not start the cutover: {why}"), true, None)
                     .await;
@@ -140,6 +143,7 @@ impl Job<'_> {
             }
         }
         if successor.state_dir.join(DONE).exists() {
+            self.release_poolers(self.upgrade);
             return Ok(true);
         }
         let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
@@ -147,6 +151,7 @@ impl Job<'_> {
         let Some(primary) = primary.filter(|member| member.gate_open == Some(true)) else {
             return Ok(false);
         };
+        self.release_poolers(self.upgrade);
         if self.upgrade.pause_ms.is_none()
             && let Some(since) = self.upgrade.stopped_at
         {

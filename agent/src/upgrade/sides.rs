@@ -4,8 +4,11 @@ use super::executor::Job;
 use super::primary::{connect, new_cluster};
 use super::service::tell_new_side;
 use super::turnover::{self, Ready};
+use crate::postgres::Session;
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
 use agent_core::units::Span;
+use futures::future::OptionFuture;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -54,10 +57,8 @@ impl Job<'_> {
             .filter(|it| it.phase == UpgradePhase::Switched)
         {
             crate::failpoint::reach("cutover-recorded");
-            if let Some(poolers) = (self.room.poolers)() {
-                poolers.leave();
-            }
             tell_new_side(&line, &new, upgrade.new_side()).await?;
+            self.release_poolers(upgrade);
             self.tell_pause(begun, &ready.remarks()).await;
         } else {
             turnover::leave_readers(&ready.pairs).await;
@@ -109,29 +110,55 @@ impl Job<'_> {
     }
 
     async fn begin_with(&self, ready: &Ready, phase: UpgradePhase) -> Result<Option<Instant>, String> {
-        let begun = self.begin(phase).await;
+        let begun = async {
+            let backends = match ready.pairs.first() {
+                Some(pair) => backend_ids(&pair.from).await?,
+                None => BTreeSet::new(),
+            };
+            self.begin(phase, backends).await
+        };
+        let begun = begun.await;
         if !matches!(begun, Ok(Some(_))) {
             turnover::leave_readers(&ready.pairs).await;
         }
         begun
     }
 
-    /// Has clients of poolers wait, and takes the step after which nobody is let in; `None` if a pooler does not do so.
-    pub(super) async fn begin(&self, phase: UpgradePhase) -> Result<Option<Instant>, String> {
+    /// Pauses the poolers and enters `phase`, which rejects clients; `None` if a pooler cannot be paused. `backends` are the
+    /// process IDs of the server that clients write to.
+    pub(super) async fn begin(
+        &self,
+        phase: UpgradePhase,
+        backends: BTreeSet<i32>,
+    ) -> Result<Option<Instant>, String> {
         let poolers = (self.room.poolers)();
-        if let Some(poolers) = &poolers
-            && let Err(why) = poolers.pause().await
-        {
-            let why = format!("clients were not switched: could not pause a connection pooler: {why}");
-            self.note(&why, true, None).await;
-            return Ok(None);
-        }
+        let paused = OptionFuture::from(poolers.as_ref().map(|poolers| poolers.pause(backends)));
+        let hold = match paused.await.transpose() {
+            Ok(hold) => hold,
+            Err(why) => {
+                let why = format!("clients were not switched: could not pause a connection pooler: {why}");
+                self.note(&why, true, None).await;
+                return Ok(None);
+            }
+        };
         let begun = Instant::now();
-        let reached = self.reach(phase).await;
-        if let (Err(_), Some(poolers)) = (&reached, &poolers) {
-            poolers.resume().await;
+        self.reach(phase).await?;
+        if hold.is_some() {
+            // The local state must show the new phase before it decides about the pause.
+            let mut states = self.room.consensus.watch();
+            let applied = states.wait_for(|state| {
+                state.upgrade.as_ref().map(|it| it.phase_since) != Some(self.upgrade.phase_since)
+            });
+            drop(tokio::time::timeout(CUTOVER_WITHIN, applied).await);
         }
-        reached.map(|()| Some(begun))
+        Ok(Some(begun))
+    }
+
+    /// Lets the poolers resume, because the new cluster accepts clients.
+    pub(super) fn release_poolers(&self, upgrade: &Upgrade) {
+        if let Some(poolers) = (self.room.poolers)() {
+            poolers.new_cluster_serves(upgrade.new_turn);
+        }
     }
 
     /// Waits for `work` as long as clients can wait, and writes down which side serves.
@@ -146,7 +173,10 @@ impl Job<'_> {
         let left = CUTOVER_WITHIN.saturating_sub(begun.elapsed());
         let outcome = match tokio::time::timeout(left, work).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(format!("the operation was not done within {CUTOVER_WITHIN:?}")),
+            Err(_) => Err(format!(
+                "disconnecting clients and applying the last changes took longer than {}",
+                Span(CUTOVER_WITHIN)
+            )),
         };
         let why = match outcome {
             Ok(()) => match self.reach_from(turn, done).await {
@@ -166,9 +196,6 @@ impl Job<'_> {
         }
         self.note(&format!("clients were not switched: {why}"), false, None)
             .await;
-        if let Some(poolers) = (self.room.poolers)() {
-            poolers.resume().await;
-        }
         Ok(())
     }
 
@@ -198,7 +225,8 @@ impl Job<'_> {
         match seen {
             Ok(Ok(state)) => Ok(state.clients.turn),
             _ => Err(format!(
-                "this agent did not receive the updated cluster state within {CUTOVER_WITHIN:?}"
+                "this agent did not receive the updated cluster state within {}",
+                Span(CUTOVER_WITHIN)
             )),
         }
     }
@@ -228,4 +256,15 @@ impl Job<'_> {
             _ => Ok(()),
         }
     }
+}
+
+async fn backend_ids(session: &Session) -> Result<BTreeSet<i32>, String> {
+    let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0";
+    let rows = session.rows("list the backends", sql, CUTOVER_WITHIN).await;
+    let pids = rows
+        .map_err(|error| error.to_string())?
+        .into_iter()
+        .flatten()
+        .flatten();
+    Ok(pids.filter_map(|pid| pid.parse().ok()).collect())
 }

@@ -25,7 +25,7 @@ pub struct Args {
     /// Schedule the switchover (date, time and time zone); it is canceled if no node is eligible within ten minutes
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
-    /// Cancel the switchover scheduled with --at
+    /// Cancel the switchover that is being prepared, or else the one scheduled with --at
     #[arg(long, conflicts_with_all = ["at", "to"])]
     cancel: bool,
     /// Allow a target without copies of the primary's logical replication slots; their consumers lose the slot position
@@ -84,7 +84,7 @@ async fn plan(frame: &Frame, args: &Args, due: Option<i64>) -> Result<(), Failur
         return output::json(&change);
     }
     output::line(match (due_unix_ms, change.changed) {
-        (0, true) => "scheduled switchover canceled".to_owned(),
+        (0, true) => "switchover canceled".to_owned(),
         (0, false) => "no switchover is scheduled".to_owned(),
         (due, _) => format!(
             "switchover scheduled for {}; cancel it with \"pgctl switchover --cancel\"",

@@ -193,6 +193,7 @@ impl ClusterState {
                 node, on, at, until, ..
             } => self.set_maintenance(*node, *on, *until, *at),
             Command::Present { node, start } => self.show(*node, *start),
+            Command::RecordPoolerPause { node, pause } => self.record_pooler_pause(*node, pause.as_ref()),
             Command::TagMember { node, tags, at, .. } => self.tag_member(*node, tags, *at),
             Command::ChangeAccess { name, change, at, .. } => self.change_access(name, change, *at),
             Command::ChangeSecrets { secrets, at, .. } => self.change_secrets(secrets, *at),
@@ -480,6 +481,7 @@ impl Command {
             Command::Found { .. }
             | Command::AnnounceMember { .. }
             | Command::Present { .. }
+            | Command::RecordPoolerPause { .. }
             | Command::VotersSettled { .. }
             | Command::ChooseCreator { .. }
             | Command::AdoptSystem { .. }

@@ -251,6 +251,11 @@ pub enum Command {
         act: super::SiteAct,
         at: WallTime,
     },
+    /// An agent is about to pause PgBouncer databases, or has resumed them (`None`); from level 3 on.
+    RecordPoolerPause {
+        node: NodeId,
+        pause: Option<super::PoolerPause>,
+    },
 }
 
 /// Why an epoch was granted.
@@ -379,6 +384,7 @@ impl Command {
             Command::Found { .. }
             | Command::AnnounceMember { .. }
             | Command::Present { .. }
+            | Command::RecordPoolerPause { .. }
             | Command::VotersSettled { .. } => {}
         }
         self

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// * 0: commit 0b0d566.
 /// * 1: rules and pledges name data directories; a grant carries what its gate found.
 /// * 2: clients can be refused; major upgrades; switchovers at a time to come; tags, `sync_site`, PostgreSQL's own settings; pauses that end.
-/// * 3: time zones in schedules; WAL markers in upgrades.
+/// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; more conflicts between procedures.
 pub const FEATURE_LEVEL: u64 = 3;
 
 /// What the coordinator's gate found, and in which state of the cluster.
@@ -158,6 +158,7 @@ impl Command {
                 | Command::Upgrade { .. }
                 | Command::PlanSwitchover { .. }
                 | Command::Present { .. }
+                | Command::RecordPoolerPause { .. }
         )
     }
 }

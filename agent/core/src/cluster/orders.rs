@@ -2,7 +2,8 @@
 
 use super::apply::{Outcome, conflict};
 use super::{
-    Applied, ClusterState, FailoverOrder, MemberKind, Switchover, SwitchoverOutcome, SwitchoverPhase,
+    Applied, ClusterState, FailoverOrder, MemberKind, Procedure, Switchover, SwitchoverOutcome,
+    SwitchoverPhase,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
@@ -15,7 +16,7 @@ impl ClusterState {
                 "cannot switch over: the cluster has no primary; see \"pgctl explain\"",
             ));
         };
-        self.no_restore()?;
+        self.admit(Procedure::Switchover)?;
         if let Some(running) = &self.switchover {
             return Err(conflict(
                 "switchover-running",
@@ -96,7 +97,7 @@ impl ClusterState {
                 "cannot fail over: the cluster has no primary; see \"pgctl explain\"",
             ));
         };
-        self.no_restore()?;
+        self.admit(Procedure::ManualFailover)?;
         if holder == to {
             return Err(conflict(
                 "already-primary",

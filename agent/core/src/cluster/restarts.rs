@@ -1,7 +1,7 @@
 //! Servers that an operator wants restarted, one after the other.
 
 use super::apply::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind, Switchover, SwitchoverPhase};
+use super::{Applied, ClusterState, MemberKind, Procedure, Switchover, SwitchoverPhase};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -127,6 +127,9 @@ impl ClusterState {
     }
 
     fn order_restart(&mut self, order: RestartOrder, at: WallTime) -> Outcome {
+        if order.due.is_none() {
+            self.admit(Procedure::Restart)?;
+        }
         let is_data = |node: &NodeId| {
             let member = self.members.get(node);
             member.is_some_and(|member| member.kind == MemberKind::Data)

@@ -227,17 +227,6 @@ fn none_running() -> super::Rejected {
 }
 
 impl ClusterState {
-    /// Nothing else is ordered while a restore is under way.
-    pub(super) fn no_restore(&self) -> Result<(), super::Rejected> {
-        match self.restores.running {
-            None => Ok(()),
-            Some(_) => Err(conflict(
-                "restore-under-way",
-                "an in-place restore is in progress; run \"pgctl restore\" with --commit or --abort first",
-            )),
-        }
-    }
-
     pub(super) fn restore(&mut self, request: Option<&RequestId>, act: &RestoreAct, at: WallTime) -> Outcome {
         match act {
             RestoreAct::Begin { node, target } => self.begin_restore(request, *node, target, at),
@@ -260,24 +249,13 @@ impl ClusterState {
         let Some(id) = request else {
             return Err(conflict("no-request", "a restore requires a request ID"));
         };
-        if self.restores.running.is_some() {
-            return Err(conflict(
-                "restore-under-way",
-                "an in-place restore is already in progress; see \"pgctl restore --status\"",
-            ));
-        }
         if self.holder.is_none() || self.system_id.is_none() {
             return Err(conflict(
                 "no-database",
                 "cannot restore in place before the cluster is bootstrapped; use \"pgctl restore --into\"",
             ));
         }
-        if self.switchover.is_some() || self.failover_order.is_some() {
-            return Err(conflict(
-                "order-under-way",
-                "a switchover or manual failover is in progress; wait for it to finish",
-            ));
-        }
+        self.admit(super::Procedure::Restore)?;
         let name = self.name_of(node);
         match self.members.get(&node) {
             None => {

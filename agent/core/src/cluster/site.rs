@@ -5,7 +5,7 @@
 //! that brings its data. What was granted before says nothing of the line that was followed meanwhile.
 
 use super::apply::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind, Rejected, UPGRADE_LEVEL};
+use super::{Applied, ClusterState, MemberKind, Procedure, Rejected, UPGRADE_LEVEL};
 use crate::ids::{Epoch, NodeId};
 use crate::redact::Secret;
 use crate::time::WallTime;
@@ -130,20 +130,7 @@ impl ClusterState {
             self.record(at, "site-changed", format!("the source cluster is now {site}"));
             return Ok(Applied::Done);
         }
-        self.no_restore()?;
-        if self.switchover.is_some() || self.failover_order.is_some() {
-            return Err(conflict(
-                "order-under-way",
-                "a switchover or manual failover is in progress; wait for it to finish",
-            ));
-        }
-        if self.upgrade.is_some() {
-            return Err(conflict(
-                "upgrade-under-way",
-                "this cluster is part of a major upgrade; first run \"pgctl upgrade abort\", or run \
-                 \"pgctl upgrade finish\" and remove the old cluster",
-            ));
-        }
+        self.admit(Procedure::SiteFollow)?;
         if self.holder.is_none() {
             return Err(conflict(
                 "no-primary-yet",

@@ -1,7 +1,9 @@
 //! How many standbys a commit waits for, and which losses the cluster survives with that.
 
-use super::{ClusterState, Settings, SyncMode};
+use super::{ClusterState, Settings, SyncMode, SyncSite};
+use crate::ids::NodeId;
 use crate::units::Size;
+use std::collections::BTreeSet;
 
 /// `sync_standbys = auto`, as it is stored: the number follows the number of data nodes.
 pub const AUTO: u32 = 0;
@@ -35,6 +37,41 @@ impl ClusterState {
         standbys_for(heirs.count())
     }
 
+    /// Reduces `standbys` to those that commits on `primary` should wait for. Each preference applies only if enough
+    /// standbys remain. `sync_site` comes first, because it is a promise about durability. Then come the nodes that can be
+    /// promoted: a commit that only other nodes have would block an automatic failover.
+    pub(crate) fn prefer_standbys(&self, primary: NodeId, standbys: &mut BTreeSet<NodeId>) {
+        let mut prefer = |preferred: &dyn Fn(&NodeId) -> bool| {
+            if standbys.iter().filter(|node| preferred(node)).count() >= self.standbys_wanted() as usize {
+                standbys.retain(preferred);
+            }
+        };
+        if self.settings.sync_site == SyncSite::Other {
+            prefer(&|node| self.are_apart(primary, *node));
+        }
+        prefer(&|node| self.may_take_over(*node));
+    }
+
+    /// Whether `sync_site = other` is set, but a commit can be acknowledged without a copy at another site.
+    #[must_use]
+    pub fn lacks_remote_copy(&self) -> bool {
+        let asked = self.settings.sync_site == SyncSite::Other && self.settings.sync_mode != SyncMode::Async;
+        self.sync_rule().filter(|_| asked).is_some_and(|rule| {
+            let local = rule
+                .members
+                .iter()
+                .filter(|node| !self.are_apart(rule.primary, **node));
+            local.count() >= rule.k as usize
+        })
+    }
+
+    /// Whether `node` can confirm the first commits of a new primary. PostgreSQL does not start a WAL receiver while replay
+    /// waits for `recovery_min_apply_delay`.
+    #[must_use]
+    pub fn confirms_after_promotion(&self, node: NodeId) -> bool {
+        self.may_be_waited_for(node) && self.delay_ms(node) == 0
+    }
+
     /// In one sentence, which losses the cluster survives by itself: now, or as it would be with other `settings`.
     #[must_use]
     pub fn survives(&self, settings: &Settings) -> String {
@@ -51,7 +88,6 @@ impl ClusterState {
         }
         let changed = settings.sync_mode != self.settings.sync_mode
             || settings.sync_standbys != self.settings.sync_standbys;
-        let heirs = rule.members.iter().filter(|node| self.may_take_over(**node));
         let in_set = u32::try_from(rule.members.len()).unwrap_or(u32::MAX);
         let k = match changed {
             true => self.standbys_wanted_by(settings).min(in_set),
@@ -60,12 +96,30 @@ impl ClusterState {
         // Failover needs a majority of all agents, witnesses included.
         let agents = self.members.len();
         let voters_to_spare = agents.saturating_sub(1) / 2;
-        let at_once = usize::try_from(k).unwrap_or(usize::MAX).min(voters_to_spare);
-        if k == 0 || heirs.count() == 0 {
+        // Commits may have been confirmed by exactly those standbys that cannot be promoted.
+        let ineligible = rule.members.iter().filter(|node| !self.may_take_over(**node));
+        let eligible_copies = (k as usize).saturating_sub(ineligible.count());
+        let mut at_once = eligible_copies.min(voters_to_spare);
+        if eligible_copies == 0 {
             return format!(
                 "If {primary} fails, automatic failover is unavailable: no eligible standby is \
                  guaranteed to have every commit."
             );
+        }
+        if settings.sync_mode == SyncMode::Strict && at_once > 0 {
+            let confirming = self
+                .data_members()
+                .filter(|(node, _)| self.confirms_after_promotion(*node));
+            let needed = self.standbys_wanted_by(settings) as usize;
+            // One of the remaining nodes is the new primary.
+            at_once = at_once.min(confirming.count().saturating_sub(needed + 1));
+            if at_once == 0 {
+                return format!(
+                    "If {primary} fails, another node takes over with every acknowledged commit, but new \
+                     commits block until {primary} returns: in strict mode, too few standbys remain \
+                     that are neither delayed nor tagged nosync."
+                );
+            }
         }
         match at_once {
             0 => format!(
@@ -89,7 +143,6 @@ mod tests {
     use super::*;
     use crate::cluster::{Member, MemberKind, SyncRule};
     use crate::ids::Epoch;
-    use crate::ids::NodeId;
 
     fn cluster(data: u64, witnesses: u64, k: u32) -> ClusterState {
         let member = |id: u64| {

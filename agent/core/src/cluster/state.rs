@@ -120,6 +120,9 @@ pub struct ClusterState {
     /// Counts the changes of the synchronous set that were begun; from level 2 on.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub walks: u64,
+    /// The PgBouncer databases that each agent may have paused; from level 3 on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pooler_pauses: BTreeMap<NodeId, super::PoolerPause>,
 }
 
 /// What an older agent does not know is written only where it says something.

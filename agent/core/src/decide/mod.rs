@@ -3,12 +3,10 @@
 pub mod cluster;
 pub mod node;
 
-use crate::ids::NodeId;
 use crate::reason::Reason;
 use crate::time::MonoTime;
 use crate::view::NodeReport;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// What a decision came to.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -80,11 +78,4 @@ fn is_filling_up(report: &NodeReport) -> bool {
     let free = report.pg.as_ref().and_then(|pg| pg.vitals.wal_disk()?.free_bytes);
     free.zip(report.archive.as_ref())
         .is_some_and(|(free, archive)| archive.ready.saturating_mul(16 << 20) > free)
-}
-
-/// Leaves only those that are `preferred`, if these are enough.
-fn prefer(nodes: &mut BTreeSet<NodeId>, enough: u32, preferred: impl Fn(&NodeId) -> bool) {
-    if nodes.iter().filter(|node| preferred(node)).count() >= enough as usize {
-        nodes.retain(preferred);
-    }
 }

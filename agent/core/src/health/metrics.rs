@@ -4,6 +4,7 @@ use super::checks::Facts;
 use super::page::{Page, count, seconds, truth};
 use super::{HealthSnapshot, Instants};
 use crate::cluster::{Cause, Drilled, DutyKind, DutyOutcome, DutyRecord};
+use crate::decide::node::AILMENTS;
 use crate::view::{Server, StandbyConnection, StandbyView};
 use crate::vitals::{Disk, Pulse, Vitals};
 use std::time::Duration;
@@ -57,6 +58,19 @@ fn agent(page: &mut Page, facts: &Facts<'_>) {
             "pgctl_port_open",
             "1 if the agent accepts unauthenticated clients.",
             truth(open),
+        );
+    }
+    if let Some((_, report)) = own.filter(|(_, report)| report.pg.is_some()) {
+        let fails = |id: &str| {
+            report
+                .explain
+                .iter()
+                .any(|reason| reason.id == id && !reason.open)
+        };
+        page.labelled(
+            "pgctl_check_failing",
+            "1 if a health check of this node fails; `pgctl explain` shows the cause.",
+            AILMENTS.map(|id| (vec![("check", id.to_owned())], truth(fails(id)))),
         );
     }
     let leads = snapshot.raft_leader == Some(snapshot.node);

@@ -6,6 +6,7 @@ mod adoption;
 mod ailing;
 mod apply;
 mod candidates;
+mod combinations;
 mod coordinator;
 mod copying;
 mod duties;

@@ -102,7 +102,7 @@ fn a_node_with_copies_of_all_logical_slots_goes_before_a_preferred_one_but_not_b
 }
 
 /// The members of the synchronous set that the primary wants, with all standbys in step.
-fn wanted_set(state: &ClusterState) -> BTreeSet<NodeId> {
+pub fn wanted_set(state: &ClusterState) -> BTreeSet<NodeId> {
     let pg = primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]);
     let mut view = node_view(N1, state, pg);
     let conf = Conf {

@@ -37,9 +37,16 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Runs until `stop` says so. `serves`: whether clients are let in here at this moment.
-    pub async fn follow(self, serves: impl Fn() -> bool, mut stop: watch::Receiver<bool>) {
+    /// Runs until `stop`. `serves` says whether this node accepts clients, and `report` receives the current error.
+    pub async fn follow(
+        self,
+        serves: impl Fn() -> bool,
+        report: impl Fn(Option<String>),
+        mut stop: watch::Receiver<bool>,
+    ) {
         let mut held = Held::default();
+        let mut checked: Option<Instant> = None;
+        let failure = |error: io::Error| format!("could not update the virtual IP {self}: {error}");
         loop {
             tokio::select! {
                 () = tokio::time::sleep(LOOK) => {}
@@ -48,22 +55,28 @@ impl Addresses {
             }
             let wanted = serves();
             if !held.is_due(wanted) {
+                // A standby reports a missing interface before a failover depends on it.
+                if !wanted && checked.is_none_or(|at| at.elapsed() >= KEPT) {
+                    checked = Some(Instant::now());
+                    report(index(&self.interface).err().map(failure));
+                }
                 continue;
             }
             let own = self.clone();
             let is_new = held.since.is_none();
             let told = held.told;
             let done = tokio::task::spawn_blocking(move || own.step(wanted, told));
-            match done.await.map_err(io::Error::other).and_then(|done| done) {
+            let done = done.await.map_err(io::Error::other).and_then(|done| done);
+            match &done {
                 Ok(()) if wanted && is_new => {
                     tracing::info!(addresses = %self, "virtual IP assigned to this node")
                 }
                 Ok(()) if !wanted => {
                     tracing::info!(addresses = %self, "virtual IP removed from this node")
                 }
-                Ok(()) => {}
-                Err(error) => tracing::warn!(%error, addresses = %self, "could not update the virtual IP"),
+                Ok(()) | Err(_) => {}
             }
+            report(done.err().map(failure));
             held.done(wanted);
         }
     }

@@ -68,10 +68,13 @@ fn message(interface: u32, address: &IpNet, asked: &Change) -> Vec<u8> {
     if let Change::Keep(kept) = asked {
         // struct ifa_cacheinfo: preferred and valid for so many seconds; when it was made and changed is the kernel's to say.
         let seconds = u32::try_from(kept.as_secs()).unwrap_or(u32::MAX).to_ne_bytes();
+        // An IPv6 address that is not preferred is never the source of this machine's own connections, which would break
+        // when it moves.
+        let preferred = if address.ip.is_ipv6() { [0; 4] } else { seconds };
         attribute(
             &mut message,
             IFA_CACHEINFO,
-            &[seconds, seconds, [0; 4], [0; 4]].concat(),
+            &[preferred, seconds, [0; 4], [0; 4]].concat(),
         );
     }
     let length = (message.len() as u32).to_ne_bytes();
@@ -106,5 +109,13 @@ mod tests {
             20, 0, 6, 0,  4, 0, 0, 0,  4, 0, 0, 0,  0, 0, 0, 0,  0, 0, 0, 0,
         ];
         assert_eq!(asked, expected);
+    }
+
+    #[test]
+    fn an_ipv6_address_is_valid_but_not_preferred() {
+        let address = "fd00::100/64".parse().expect("an address");
+        let asked = message(7, &address, &Change::Keep(Duration::from_secs(4)));
+        let lifetimes = &asked[asked.len() - 16..asked.len() - 8];
+        assert_eq!(lifetimes, [0_u32.to_ne_bytes(), 4_u32.to_ne_bytes()].concat());
     }
 }

@@ -1,171 +1,306 @@
-//! PgBouncer before the cluster: its clients wait while the primary changes, and see no error.
+//! Pauses PgBouncer while the primary changes, so that its clients wait instead of receiving errors.
 //!
-//! The old primary's agent pauses it before the server stops, or lets nobody in any more because an upgrade leads clients to the other side.
-//! Every agent of the cluster that serves then lets it go on, whoever had paused it: a pooler that nobody lets go on would be an outage of
-//! its own.
+//! A procedure only pauses. One task per agent resumes, whenever the cluster state says that clients can be served and
+//! no procedure on this node holds a [`Hold`]. So no error path, cancellation or crash can leave a pooler paused.
 
-use crate::ports::Consensus;
-use agent_core::cluster::ClusterState;
-use agent_core::ids::Epoch;
+mod console;
+mod selection;
+
+use crate::ports::{Consensus, ProposeError};
+use agent_core::cluster::{ClusterState, Command, POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
+use agent_core::ids::{Epoch, NodeId};
+use console::{Console, ConsoleError, WHOLE_POOLER};
 use futures::future::join_all;
-use pg_client::{Error, Target};
-use std::sync::{Arc, Mutex, PoisonError};
+use pg_client::Target;
+use selection::{Identity, Selected};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, MutexGuard, watch};
 
-/// How long transactions may take to end. Then the primary stays who it is.
-const PAUSED_WITHIN: Duration = Duration::from_secs(5);
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-const RETRY: Duration = Duration::from_millis(200);
-/// After an upgrade has changed sides both servers take connections, and one refuses them. HAProxy with the file that we ship knows by then
-/// which is which; a pooler that comes too early waits for a second before it tries again.
-const ROUTED: Duration = Duration::from_millis(400);
-/// For how long a pooler that does not answer is asked to go on.
-const ATTEMPTS: u32 = 300;
+/// How long transactions may take to end. After that, the procedure is aborted.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the clients of a session pool may take to disconnect. After that, they lose their connection.
+const SESSION_GRACE: Duration = Duration::from_millis(500);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// After a cutover both servers accept connections, and one rejects the login. HAProxy needs this long to notice, and a
+/// pooler that connects earlier waits a second before it retries.
+const REROUTING: Duration = Duration::from_millis(400);
 
-/// One that is paused already waits for the end of the last change of primary, and is about to go on.
-async fn pause(console: &Target) -> Result<(), String> {
-    let begun = Instant::now();
-    loop {
-        match ask(console, "PAUSE", PAUSED_WITHIN).await {
-            Err(why) if why.contains("already") && begun.elapsed() < PAUSED_WITHIN => {
-                tokio::time::sleep(RETRY).await;
-            }
-            answer => return answer,
-        }
-    }
+#[derive(Debug, thiserror::Error)]
+pub enum PauseError {
+    #[error(transparent)]
+    Console(#[from] ConsoleError),
+    #[error("could not record the pause: {0}")]
+    Record(#[from] ProposeError),
 }
 
-/// The poolers' admin consoles.
+/// What the poolers' task reports.
+pub enum PoolerNews {
+    /// Clients waited for this long.
+    Resumed(Duration),
+    /// The current error, if there is one.
+    Health(Option<String>),
+}
+
+/// What this agent has done to the poolers since it started.
+#[derive(Default)]
+struct Local {
+    paused: PoolerDatabases,
+    since: Option<Instant>,
+    /// The other agents' records that were resumed here.
+    resumed: BTreeMap<NodeId, PoolerPause>,
+    failing: bool,
+}
+
+/// Keeps the poolers paused until the cluster state shows why they are.
+pub struct Hold<'a> {
+    _local: MutexGuard<'a, Local>,
+}
+
+/// The configured poolers.
 pub struct Poolers {
-    consoles: Vec<Target>,
-    /// When this agent has paused them.
-    paused: Mutex<Option<Instant>>,
+    consoles: Vec<Console>,
+    consensus: Arc<dyn Consensus>,
+    local: Mutex<Local>,
+    /// The last `Upgrade::new_turn` in which the new cluster was seen to accept clients.
+    new_cluster_serves: watch::Sender<Option<u64>>,
+    tell: Box<dyn Fn(PoolerNews) + Send + Sync>,
 }
 
 impl Poolers {
     #[must_use]
-    pub fn new(consoles: Vec<Target>) -> Poolers {
+    pub fn new(
+        consoles: Vec<Target>,
+        consensus: Arc<dyn Consensus>,
+        tell: impl Fn(PoolerNews) + Send + Sync + 'static,
+    ) -> Poolers {
         Poolers {
-            consoles,
-            paused: Mutex::default(),
+            consoles: consoles.into_iter().map(Console::new).collect(),
+            consensus,
+            local: Mutex::default(),
+            new_cluster_serves: watch::channel(None).0,
+            tell: Box::new(tell),
         }
     }
 
-    /// Has all of them end their transactions and begin no more. If one does not, all go on.
+    /// Pauses this cluster's databases, and waits for their transactions. `backends` are the process IDs of the server that
+    /// clients write to. An unreachable pooler only raises an alert.
     ///
     /// # Errors
-    /// Which one, and why.
-    pub async fn pause(&self) -> Result<(), String> {
-        let asked = self.consoles.iter().map(pause);
-        let answers = join_all(asked).await;
-        let refused: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
-        if refused.is_empty() {
-            *self.paused.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-            return Ok(());
-        }
-        self.resume().await;
-        Err(refused.join("; "))
-    }
-
-    /// Lets them go on; true if all have answered.
-    pub async fn resume(&self) -> bool {
-        let asked = self
+    /// A pooler refuses, or a transaction does not end in time. The databases are then resumed.
+    pub async fn pause(&self, backends: BTreeSet<i32>) -> Result<Hold<'_>, PauseError> {
+        let mut local = self.local.lock().await;
+        let (state, node) = (self.consensus.state(), self.consensus.node_id());
+        let addresses = state.members.values().filter_map(|member| member.server());
+        let identity = Identity {
+            addresses: addresses.map(|(host, port)| (host.to_owned(), port)).collect(),
+            backends,
+        };
+        let plans = self
             .consoles
             .iter()
-            .map(|console| ask(console, "RESUME", ANSWERS_WITHIN));
-        join_all(asked).await.iter().all(|answer| match answer {
-            Ok(()) => true,
-            // It was not paused.
-            Err(why) => why.contains("not paused"),
-        })
-    }
-
-    /// The other side's agents let them go on.
-    pub fn leave(&self) {
-        *self.paused.lock().unwrap_or_else(PoisonError::into_inner) = None;
-    }
-
-    /// Lets them go on after each change of primary, and when this agent starts; tells how long clients have waited.
-    pub async fn keep(
-        self: Arc<Self>,
-        consensus: Arc<dyn Consensus>,
-        mut stop: watch::Receiver<bool>,
-        tell: impl Fn(String),
-    ) {
-        let mut states = consensus.watch();
-        let (mut served, mut refused) = (None, false);
-        loop {
-            let (serves, refuses) = {
-                let state = states.borrow_and_update();
-                (serves(&state), state.clients.refused.is_some())
+            .map(|console| plan(console, &state, &identity));
+        let plans = self.reachable(&mut local, join_all(plans).await)?;
+        if let Some(earlier) = state.pooler_pauses.get(&node) {
+            merge(&mut local.paused, &earlier.databases);
+        }
+        for (console, databases) in &plans {
+            let names = databases.iter().map(|database| database.name.clone());
+            local
+                .paused
+                .entry(console.address.clone())
+                .or_default()
+                .extend(names);
+        }
+        if state.level >= POOLER_PAUSE_LEVEL {
+            let pause = PoolerPause {
+                epoch: state.epoch,
+                databases: local.paused.clone(),
             };
-            if serves.is_some() && serves != served {
-                if refused {
-                    tokio::time::sleep(ROUTED).await;
-                    if self::serves(&states.borrow()) != serves {
-                        continue;
-                    }
+            self.record(Some(pause)).await?;
+        }
+        local.resumed.remove(&node);
+        let begun = Instant::now();
+        let pausing = plans
+            .iter()
+            .map(|(console, databases)| pause_all(console, databases));
+        self.reachable(&mut local, join_all(pausing).await)?;
+        local.since = Some(begun).filter(|_| !plans.is_empty());
+        Ok(Hold { _local: local })
+    }
+
+    /// Reports that the new cluster of an upgrade accepts clients, which this cluster's state cannot show.
+    pub fn new_cluster_serves(&self, new_turn: u64) {
+        self.new_cluster_serves.send_replace(Some(new_turn));
+    }
+
+    /// Resumes the poolers whenever the state allows it, until `stop`.
+    pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        let mut states = self.consensus.watch();
+        let mut cutovers = self.new_cluster_serves.subscribe();
+        let (mut rerouting, mut served) = (false, None);
+        loop {
+            let mut local = self.local.lock().await;
+            let state = states.borrow_and_update().clone();
+            let new_turn = *cutovers.borrow_and_update();
+            let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
+                upgrade.new_side().refused.is_none() && new_turn == Some(upgrade.new_turn)
+            });
+            if state.accepts_clients() || moved {
+                self.cover_released_agents(&mut local, &state, &mut served);
+                if std::mem::take(&mut rerouting) && !self.owed(&local, &state).is_empty() {
+                    drop(local);
+                    tokio::time::sleep(REROUTING).await;
+                    continue;
                 }
-                for _ in 0..ATTEMPTS {
-                    if self.resume().await || *stop.borrow() {
-                        break;
-                    }
-                    tokio::time::sleep(RETRY).await;
-                }
-                let paused = self.paused.lock().unwrap_or_else(PoisonError::into_inner).take();
-                if let Some(since) = paused {
-                    tell(format!(
-                        "PgBouncer clients were paused for {} ms",
-                        since.elapsed().as_millis()
-                    ));
-                }
+                self.resume(&mut local, &state).await;
+            } else {
+                rerouting |= state.clients.refused.is_some() || state.stands_still().is_some();
+                served = None;
             }
-            served = serves;
-            refused = refuses;
+            drop(local);
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
+                _ = cutovers.changed() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL) => {}
                 _ = stop.wait_for(|stop| *stop) => return,
             }
         }
     }
-}
 
-/// Under which epoch this cluster serves clients; `None` while it does not, or is about to change that.
-fn serves(state: &ClusterState) -> Option<Epoch> {
-    let promoted = state
-        .promotion
-        .filter(|promotion| promotion.epoch == state.epoch)?;
-    let serves =
-        state.clients.refused.is_none() && state.stands_still().is_none() && state.switchover.is_none();
-    serves.then_some(promoted.epoch)
-}
-
-async fn ask(console: &Target, order: &str, within: Duration) -> Result<(), String> {
-    let option = |name: &str| console.get(name).unwrap_or_default();
-    let place = format!("PgBouncer at {} port {}", option("host"), option("port"));
-    let work = Box::pin(async {
-        let mut connection = console.connect().await.map_err(|error| error.last)?;
-        let answer = connection.command(order).await;
-        connection.close().await;
-        answer.map(drop)
-    });
-    match tokio::time::timeout(within, work).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => {
-            let cause = match error {
-                Error::Server(error) => error.message,
-                other => other.to_string(),
-            };
-            let hint = match cause.as_str() {
-                "not allowed" | "admin access needed" => "; add the user to admin_users in pgbouncer.ini",
-                _ => "",
-            };
-            Err(format!("could not run {order} on {place}: {cause}{hint}"))
+    /// Agents of 0.2.0 pause whole poolers without a record, and rely on every agent to resume them in each epoch.
+    fn cover_released_agents(&self, local: &mut Local, state: &ClusterState, served: &mut Option<Epoch>) {
+        let is_new = served.replace(state.epoch) != Some(state.epoch);
+        if is_new && state.level == POOLER_PAUSE_LEVEL - 1 {
+            for console in &self.consoles {
+                let databases = local.paused.entry(console.address.clone()).or_default();
+                databases.insert(WHOLE_POOLER.to_owned());
+            }
         }
-        Err(_) => Err(format!(
-            "{place} did not respond to {order} within {} s",
-            within.as_secs()
-        )),
+    }
+
+    /// The databases that this agent still has to resume.
+    fn owed(&self, local: &Local, state: &ClusterState) -> PoolerDatabases {
+        let mut owed = local.paused.clone();
+        for (owner, pause) in state.pooler_pauses_for(self.consensus.node_id()) {
+            if local.resumed.get(&owner) != Some(pause) {
+                merge(&mut owed, &pause.databases);
+            }
+        }
+        owed
+    }
+
+    async fn resume(&self, local: &mut Local, state: &ClusterState) {
+        let (node, owed, probe) = (self.consensus.node_id(), self.owed(local, state), local.failing);
+        let attempts = self.consoles.iter().map(|console| async {
+            match owed.get(&console.address) {
+                Some(names) => join_all(names.iter().map(|name| console.resume(name)))
+                    .await
+                    .into_iter()
+                    .collect(),
+                None if probe => console.inspect().await.map(drop),
+                None => Ok(()),
+            }
+        });
+        let results: Vec<Result<(), ConsoleError>> = join_all(attempts).await;
+        let failed = self
+            .consoles
+            .iter()
+            .zip(&results)
+            .filter(|(_, result)| result.is_err());
+        let failed: BTreeSet<&String> = failed.map(|(console, _)| &console.address).collect();
+        local.paused = owed;
+        local.paused.retain(|address, _| failed.contains(address));
+        let pauses = state.pooler_pauses_for(node);
+        local.resumed = pauses.map(|(owner, pause)| (owner, pause.clone())).collect();
+        self.report_health(local, results.iter().filter_map(|result| result.as_ref().err()));
+        if let Some(since) = local.since.take() {
+            (self.tell)(PoolerNews::Resumed(since.elapsed()));
+        }
+        if local.paused.is_empty()
+            && state.pooler_pauses.contains_key(&node)
+            && let Err(error) = self.record(None).await
+        {
+            tracing::debug!(%error, "could not delete the record of a PgBouncer pause; retrying");
+        }
+    }
+
+    async fn record(&self, pause: Option<PoolerPause>) -> Result<(), ProposeError> {
+        let node = self.consensus.node_id();
+        let command = Command::RecordPoolerPause { node, pause };
+        self.consensus.propose(command, RECORD_TIMEOUT).await.map(drop)
+    }
+
+    /// Leaves out the results of unreachable poolers, and fails on any other error.
+    fn reachable<T>(
+        &self,
+        local: &mut Local,
+        mut results: Vec<Result<T, ConsoleError>>,
+    ) -> Result<Vec<T>, ConsoleError> {
+        if results.iter().any(Result::is_err) {
+            self.report_health(local, results.iter().filter_map(|result| result.as_ref().err()));
+        }
+        results.retain(|result| !matches!(result, Err(ConsoleError::Unreachable { .. })));
+        results.into_iter().collect()
+    }
+
+    fn report_health<'a>(&self, local: &mut Local, errors: impl Iterator<Item = &'a ConsoleError>) {
+        let errors: Vec<String> = errors.map(ToString::to_string).collect();
+        local.failing = !errors.is_empty();
+        (self.tell)(PoolerNews::Health(local.failing.then(|| errors.join("; "))));
+    }
+}
+
+/// The databases to pause on one pooler. A database that an operator has paused is left alone.
+async fn plan<'a>(
+    console: &'a Console,
+    state: &ClusterState,
+    identity: &Identity,
+) -> Result<(&'a Console, Vec<Selected>), ConsoleError> {
+    let mut databases = console.inspect().await?.select(identity);
+    let recorded = |name: &String| {
+        let mut pauses = state.pooler_pauses.values();
+        pauses.any(|pause| {
+            pause
+                .databases
+                .get(&console.address)
+                .is_some_and(|names| names.contains(name))
+        })
+    };
+    databases.retain(|database| !database.already_paused || recorded(&database.name));
+    if state.level < POOLER_PAUSE_LEVEL {
+        // If this node fails, the other agents resume only whole poolers.
+        databases = vec![Selected {
+            name: WHOLE_POOLER.to_owned(),
+            already_paused: false,
+            session_pooling: false,
+        }];
+    }
+    Ok((console, databases))
+}
+
+async fn pause_all(console: &Console, databases: &[Selected]) -> Result<(), ConsoleError> {
+    // A PAUSE waits for every paused database, so session pools come last.
+    for (session_pooling, timeout) in [(false, PAUSE_TIMEOUT), (true, SESSION_GRACE)] {
+        let group = databases
+            .iter()
+            .filter(|it| it.session_pooling == session_pooling);
+        for result in join_all(group.map(|it| console.pause(&it.name, timeout))).await {
+            match result {
+                Err(ConsoleError::Timeout { .. }) if session_pooling => {}
+                result => result?,
+            }
+        }
+    }
+    Ok(())
+}
+
+fn merge(into: &mut PoolerDatabases, more: &PoolerDatabases) {
+    for (address, names) in more {
+        into.entry(address.clone())
+            .or_default()
+            .extend(names.iter().cloned());
     }
 }

@@ -8,6 +8,7 @@ mod bad_data;
 mod bad_luck;
 mod brutal;
 mod bucket;
+mod combinations;
 mod disks;
 mod drivers;
 mod dumps;

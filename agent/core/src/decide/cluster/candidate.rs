@@ -1,8 +1,8 @@
 //! Who should hold the next epoch, and whose word its commits will wait for.
 
 use super::{CoordinatorView, Round};
-use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, SyncSite, UNKNOWN_LOSS, gate};
-use crate::decide::{is_filling_up, prefer};
+use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, gate};
+use crate::decide::is_filling_up;
 use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::view::{FenceReceipt, Server, WatchdogState};
@@ -30,13 +30,9 @@ pub(super) fn rule_for(
         .filter(|(node, release)| is_on_the_line(view, **node, release))
         .map(|(node, _)| *node)
         .filter(|node| !view.state.maintenance.contains(node) && !view.state.fenced.contains_key(node))
-        .filter(|node| view.state.may_be_waited_for(*node))
+        .filter(|node| view.state.confirms_after_promotion(*node))
         .collect();
-    let heir = |node: &NodeId| view.state.may_take_over(*node);
-    prefer(&mut followers, wanted, heir);
-    if settings.sync_site == SyncSite::Other {
-        prefer(&mut followers, wanted, |node| view.state.are_apart(to, *node));
-    }
+    view.state.prefer_standbys(to, &mut followers);
     let others = || {
         view.state
             .data_members()
@@ -78,7 +74,12 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
         release.left_out = !is_on_the_line(view, *node, release);
     }
     let mut all = grant_among(view, round, &counting, why);
-    if all.as_ref().is_some_and(|change| change.cause != Cause::Failover) || view.state.switchover.is_some() {
+    // A switchover's choice stands only while it can be granted. It must not keep the cluster without a primary.
+    let stands = |change: &EpochChange| {
+        change.cause == Cause::ManualFailover
+            || (view.state.switchover.is_some() && gate::is_open(&gate::check(&view.state, change)))
+    };
+    if all.as_ref().is_some_and(stands) {
         return all;
     }
     // Nobody but an asynchronous holder may have its last commits.

@@ -1,7 +1,7 @@
 //! The holder is gone, or was ended: release round, gate, grant.
 
 use super::{ClusterAction, CoordinatorView, Round, candidate, restoring, site, stonith, upgrading};
-use crate::cluster::{Cause, Command, EpochChange, SyncRule, gate};
+use crate::cluster::{Cause, Command, EpochChange, SwitchoverPhase, SyncRule, gate};
 use crate::decide::Decision;
 use crate::ids::NodeId;
 use crate::reason::Reason;
@@ -182,7 +182,7 @@ fn wait_for_target(
         .state
         .switchover
         .as_ref()
-        .filter(|running| running.epoch == view.state.epoch)?
+        .filter(|running| running.epoch == view.state.epoch && running.phase == SwitchoverPhase::Stopping)?
         .to;
     // It was to come back after a restart in its place, and has ended in another way: it may be gone.
     let stopped = change.receipt.is_some_and(|receipt| receipt.clean_end.is_some());

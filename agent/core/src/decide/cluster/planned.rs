@@ -5,13 +5,13 @@ use crate::cluster::{Command, choose_target, keeps_all_slots};
 use crate::decide::Decision;
 use crate::time::WallTime;
 
-/// For how long after its time it may still begin: an operator who wanted it at night does not want it in the morning.
-const LATEST_MS: u64 = 10 * 60 * 1_000;
+/// How long after its time a scheduled procedure may still start.
+pub(super) const LATEST_MS: u64 = 10 * 60 * 1_000;
 
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let planned = view.state.planned_switchover.as_ref()?;
     let WallTime(now) = view.wall;
-    if now < planned.due.0 || view.state.pause.is_some() {
+    if now < planned.due.0 {
         return None;
     }
     let drop = |why: String| {
@@ -37,7 +37,16 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         Some(to) => Ok(to),
         None => choose_target(&view.state, &view.reports, age),
     };
-    match to.and_then(|to| keeps_all_slots(&view.state, &view.reports, to).map(|()| to)) {
+    let target = to.and_then(|to| keeps_all_slots(&view.state, &view.reports, to).map(|()| to));
+    let target = match &view.state.pause {
+        Some(_) => Err("the cluster is paused".to_owned()),
+        None => target.map_err(|unfit| unfit.to_string()),
+    };
+    if now > planned.due.0.saturating_add(LATEST_MS) {
+        let obstacle = target.err().map(|why| format!(": {why}")).unwrap_or_default();
+        return drop(format!("the scheduled time window has passed{obstacle}"));
+    }
+    match target {
         Ok(to) => {
             let command = Command::StartSwitchover {
                 request: planned.becomes(),
@@ -48,9 +57,6 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
                 "planned-switchover",
                 ClusterAction::Propose(command),
             ))
-        }
-        Err(unfit) if now > planned.due.0 + LATEST_MS => {
-            drop(format!("the scheduled time window has passed: {unfit}"))
         }
         Err(_) => None,
     }

@@ -1,5 +1,6 @@
 //! Has servers restarted one after the other, as an operator has ordered: the next one only when commits go on without it.
 
+use super::planned::LATEST_MS;
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{Command, RestartAct, RestartOrder, choose_target, keeps_all_slots};
 use crate::decide::Decision;
@@ -9,9 +10,10 @@ use crate::schedule::Schedule;
 use crate::time::WallTime;
 use crate::view::{PrimaryView, Server};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-/// For how long after its time one may still begin: who wanted it at night does not want it in the morning.
-const LATEST_MS: u64 = 10 * 60 * 1_000;
+/// A restart ends if a node that it still needs has not reported for this long.
+const NODE_LOST_AFTER: Duration = Duration::from_secs(300);
 
 /// What comes next of an order.
 enum Next {
@@ -81,20 +83,41 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
     let order = view.state.restart.as_ref()?;
     let WallTime(now) = view.wall;
     let due = order.due.map_or(0, |due| due.0);
-    if now < due || view.state.pause.is_some() || view.state.switchover.is_some() {
+    if now < due || view.state.switchover.is_some() {
         return None;
     }
+    let paused = view.state.pause.is_some();
+    let late = due > 0 && now > due.saturating_add(LATEST_MS);
+    if late && order.turn.is_none() && (paused || !is_between_nodes(view, holder)) {
+        let obstacle = match whose_turn(view, holder, order) {
+            _ if paused => ": the cluster is paused".to_owned(),
+            Err(reason) => format!(": {}", reason.found),
+            Ok(_) => String::new(),
+        };
+        return Some(end(
+            view,
+            format!("the scheduled time window has passed{obstacle}"),
+        ));
+    }
+    if paused {
+        return None;
+    }
+    let end_if_lost = |node: NodeId| {
+        let why = || format!("node \"{}\" stopped reporting", view.name(node));
+        is_lost(view, node).then(|| end(view, why()))
+    };
     let Some(node) = order.turn else {
         return Some(match whose_turn(view, holder, order) {
             Ok(node) => act("restart-next", view, RestartAct::Begin { node }),
-            // A time to come is no time at all if nothing could begin then.
-            Err(reason) if due > 0 && now > due + LATEST_MS && !is_between_nodes(view, holder) => end(
-                view,
-                format!("the scheduled time window has passed: {}", reason.found),
-            ),
-            Err(reason) => Next::Wait(reason),
+            Err(reason) => {
+                let lost = order.left.iter().copied().find_map(end_if_lost);
+                lost.unwrap_or(Next::Wait(reason))
+            }
         });
     };
+    if let Some(end) = end_if_lost(node) {
+        return Some(end);
+    }
     let report = view.fresh(node);
     let restarted = report
         .and_then(|report| report.restarted.as_ref())
@@ -131,6 +154,12 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
             "Wait for the node to return to service. Run \"pgctl explain\" to see what blocks it.",
         )),
     })
+}
+
+fn is_lost(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    let last_report = view.reports.reports.get(&node).map(|(at, _)| *at);
+    let silent_since = last_report.max(view.memory.epoch_since);
+    silent_since.is_some_and(|since| view.now.since(since) > NODE_LOST_AFTER)
 }
 
 /// Whether the restart has begun and every standby streams again. One slow shutdown can outlast the time window, and

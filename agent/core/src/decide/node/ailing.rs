@@ -21,14 +21,18 @@ use crate::view::Server;
 use crate::vitals::{CRASH_LOOP, CRASH_WINDOW_MS, Vitals};
 use std::time::Duration;
 
-/// The ids of the reasons that say what ails a server that runs, or its disks.
-pub const AILMENTS: [&str; 6] = [
+/// The checks whose failure is a health problem of the node.
+pub const AILMENTS: [&str; 10] = [
     "server-works",
     "disk-takes-writes",
     "disk-has-room",
     "connections-are-free",
     "server-stays-up",
     "settings-take-effect",
+    "poolers-respond",
+    "virtual-ip-works",
+    "passwords-applied",
+    "commits-reach-another-site",
 ];
 /// The pause before the next start of a server that does not stay up; it doubles with each further end.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);

@@ -8,7 +8,9 @@ mod ailing;
 mod at_work;
 mod copying;
 mod creation;
+mod effects;
 mod fenced;
+mod paused;
 mod primary;
 mod replay;
 mod restarts;
@@ -24,6 +26,7 @@ mod upgrading;
 pub use ailing::{AILMENTS, give_way};
 pub use at_work::decide_at_work;
 pub use copying::{LOOK_FOR_A_BACKUP, Rung};
+pub use effects::Effect;
 pub use replay::{ReplayUrgency, replay_urgency};
 
 use super::Decision;
@@ -137,6 +140,12 @@ pub struct NodeMemory {
     /// The data directory is that of a restore of the whole cluster, or is to become it. Kept on disk.
     #[serde(default)]
     pub restored: Option<RestoredData>,
+    /// The agent stopped the server and has not started it since.
+    #[serde(default)]
+    pub stopped_by_agent: bool,
+    /// The last error of each effect that is failing.
+    #[serde(default)]
+    pub failing_effects: BTreeMap<Effect, String>,
 }
 
 /// What a restore of the whole cluster has done to a data directory.
@@ -257,6 +266,17 @@ pub enum NodeAction {
     MarkStrayed { why: String },
 }
 
+impl NodeAction {
+    /// Whether it stops a standby on the agent's own initiative.
+    #[must_use]
+    pub fn stops_standby(&self) -> bool {
+        matches!(
+            self,
+            NodeAction::Stop | NodeAction::StopDiverged { .. } | NodeAction::SetDataAside { .. }
+        )
+    }
+}
+
 /// The right to promote this node's server: made only where the lease of the epoch was found valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
@@ -319,6 +339,7 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         (_, None) => give_way(view).unwrap_or_else(|| decide_for_a_well_server(view)),
     };
     decision.reasons.extend(ailing::reasons(view));
+    decision.reasons.extend(effects::reasons(view));
     decision.reasons.extend(slots::not_ready(view));
     decision
 }
@@ -401,27 +422,12 @@ fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some(decision) = upgrading::decide(view) {
         return decision;
     }
-    if let Some(pause) = &view.state.pause
-        && matches!(view.pg.server, Server::Down | Server::NoData)
-        && !restarts::is_at_work(view)
-    {
-        return Decision::wait(
-            "paused",
-            Reason::shut(
-                "automation-is-on",
-                format!(
-                    "PostgreSQL is not running, and the cluster is paused: {}",
-                    pause.reason
-                ),
-                "Run \"pgctl resume\", or start PostgreSQL manually.",
-            ),
-        );
-    }
-    match view.state.holder {
+    let decision = match view.state.holder {
         None => creation::decide(view),
         Some(holder) if holder == view.me => primary::decide(view),
         Some(holder) => standby::decide(view, holder),
-    }
+    };
+    paused::restrict(view, decision)
 }
 
 fn foreign_data(ours: SystemId, found: SystemId) -> Decision<NodeAction> {

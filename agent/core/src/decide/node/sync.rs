@@ -8,8 +8,7 @@
 //!   that confirms the mark. Once all connected walsenders have confirmed it, none releases by the old rule any more.
 
 use super::{Decision, NodeAction, NodeView};
-use crate::cluster::{Command, Replica, SyncMode, SyncRule, SyncSite};
-use crate::decide::prefer;
+use crate::cluster::{Command, Replica, SyncMode, SyncRule};
 use crate::ids::{DataId, NodeId};
 use crate::reason::Reason;
 use crate::time::{MonoTime, WallTime};
@@ -168,13 +167,8 @@ fn wanted(
             wake_at = Some(wake_at.map_or(at, |earlier| earlier.min(at)));
         }
     }
-    // A commit that only such a node has besides the primary would keep the others from taking over.
-    let heir = |node: &NodeId| view.state.may_take_over(*node);
     let mut members: BTreeSet<NodeId> = listed.keys().copied().collect();
-    prefer(&mut members, k, heir);
-    if settings.sync_site == SyncSite::Other {
-        prefer(&mut members, k, |node| view.state.are_apart(view.me, *node));
-    }
+    view.state.prefer_standbys(view.me, &mut members);
     listed.retain(|node, _| members.contains(node));
     let k = match settings.sync_mode {
         SyncMode::Strict => k,

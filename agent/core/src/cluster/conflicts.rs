@@ -1,0 +1,169 @@
+//! Which procedure may start while another one is in progress.
+//!
+//! Automatic failover is not a procedure, and nothing here can block it.
+
+use super::apply::conflict;
+use super::{ClusterState, Rejected, SitePhase, UpgradePhase};
+
+/// The feature level from which every agent applies the whole table.
+const TABLE_LEVEL: u64 = 3;
+
+/// A long operation that an operator starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Procedure {
+    Switchover,
+    ManualFailover,
+    Restart,
+    Reinit,
+    Restore,
+    Upgrade,
+    SiteFollow,
+}
+
+/// A condition of the cluster that can block a procedure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Condition {
+    Restore,
+    /// A switchover or manual failover.
+    ChangeOfPrimary,
+    /// Clients are being moved between versions, or `pg_upgrade` has stopped the cluster.
+    Cutover,
+    Upgrade,
+    /// The primary is shutting down for `site follow`.
+    SiteChange,
+    StandbyCluster,
+    Pause,
+}
+
+/// In the order in which they are reported.
+const CONDITIONS: [Condition; 7] = [
+    Condition::Restore,
+    Condition::ChangeOfPrimary,
+    Condition::Cutover,
+    Condition::Upgrade,
+    Condition::SiteChange,
+    Condition::StandbyCluster,
+    Condition::Pause,
+];
+
+/// The feature level from which `condition` blocks `procedure`; `None` if it never does. Released agents and logs
+/// contain only the entries of level 0.
+fn blocks(condition: Condition, procedure: Procedure) -> Option<u64> {
+    use Procedure::{ManualFailover, Reinit, Restart, Restore, SiteFollow, Switchover, Upgrade};
+    let (always, new) = (Some(0), Some(TABLE_LEVEL));
+    match condition {
+        Condition::Restore => match procedure {
+            Switchover | ManualFailover | Restore | Upgrade | SiteFollow => always,
+            Restart | Reinit => new,
+        },
+        Condition::ChangeOfPrimary => match procedure {
+            Restore | SiteFollow => always,
+            Switchover | ManualFailover | Restart | Reinit | Upgrade => None,
+        },
+        Condition::Cutover => match procedure {
+            Switchover | Restart | Reinit => new,
+            ManualFailover | Restore | Upgrade | SiteFollow => None,
+        },
+        Condition::Upgrade => match procedure {
+            SiteFollow => always,
+            Restore => new,
+            Switchover | ManualFailover | Restart | Reinit | Upgrade => None,
+        },
+        Condition::SiteChange => match procedure {
+            Switchover | ManualFailover | Restart | Reinit | Restore | Upgrade => new,
+            SiteFollow => None,
+        },
+        Condition::StandbyCluster => match procedure {
+            Restart | Upgrade => new,
+            // The first three need a primary, and report that it is missing.
+            Switchover | ManualFailover | Restore | Reinit | SiteFollow => None,
+        },
+        Condition::Pause => match procedure {
+            Restart | Reinit => new,
+            Switchover | ManualFailover | Restore | Upgrade | SiteFollow => None,
+        },
+    }
+}
+
+impl Condition {
+    fn holds(self, state: &ClusterState) -> bool {
+        let upgrade = state.upgrade.as_ref().map(|upgrade| upgrade.phase);
+        match self {
+            Condition::Restore => state.restores.running.is_some(),
+            Condition::ChangeOfPrimary => state.switchover.is_some() || state.failover_order.is_some(),
+            Condition::Cutover => {
+                state.stands_still().is_some()
+                    || matches!(
+                        upgrade,
+                        Some(UpgradePhase::CuttingOver | UpgradePhase::RollingBack)
+                    )
+            }
+            Condition::Upgrade => upgrade.is_some(),
+            Condition::SiteChange => {
+                let site = state.following.as_ref();
+                site.is_some_and(|site| site.phase == SitePhase::Stopping)
+            }
+            Condition::StandbyCluster => state.follows_another_site(),
+            Condition::Pause => state.pause.is_some(),
+        }
+    }
+
+    fn refusal(self) -> Rejected {
+        match self {
+            Condition::Restore => conflict(
+                "restore-under-way",
+                "an in-place restore is in progress; run \"pgctl restore\" with --commit or --abort first",
+            ),
+            Condition::ChangeOfPrimary => conflict(
+                "order-under-way",
+                "a switchover or manual failover is in progress; wait for it to finish",
+            ),
+            Condition::Cutover => conflict(
+                "upgrade-under-way",
+                "a major upgrade is moving clients, or has stopped this cluster; see \"pgctl upgrade status\"",
+            ),
+            Condition::Upgrade => conflict(
+                "upgrade-under-way",
+                "this cluster is part of a major upgrade; first run \"pgctl upgrade abort\" (after a \
+                 rollback, if clients have moved), or run \"pgctl upgrade finish\" and use the new cluster",
+            ),
+            Condition::SiteChange => conflict(
+                "still-stopping",
+                "the primary is shutting down to become a standby cluster; see \"pgctl site status\"",
+            ),
+            Condition::StandbyCluster => conflict(
+                "standby-cluster",
+                "this command is not available on a standby cluster; see \"pgctl site status\"",
+            ),
+            Condition::Pause => conflict(
+                "paused",
+                "automation is paused, so servers are not started; run \"pgctl resume\" first",
+            ),
+        }
+    }
+}
+
+impl ClusterState {
+    /// Checks that `procedure` may start now.
+    ///
+    /// # Errors
+    /// The first condition that blocks it.
+    pub fn may_start(&self, procedure: Procedure) -> Result<(), Rejected> {
+        self.check_conflicts(procedure, TABLE_LEVEL)
+    }
+
+    /// The same for `apply`, which must reach the same result on every agent of the cluster.
+    pub(super) fn admit(&self, procedure: Procedure) -> Result<(), Rejected> {
+        self.check_conflicts(procedure, self.level)
+    }
+
+    fn check_conflicts(&self, procedure: Procedure, level: u64) -> Result<(), Rejected> {
+        let applies = |condition: &Condition| {
+            blocks(*condition, procedure).is_some_and(|since| since <= level) && condition.holds(self)
+        };
+        CONDITIONS
+            .into_iter()
+            .find(applies)
+            .map_or(Ok(()), |condition| Err(condition.refusal()))
+    }
+}

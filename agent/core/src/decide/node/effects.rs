@@ -1,0 +1,47 @@
+//! Alerts for configured behavior that is not in effect.
+
+use super::NodeView;
+use crate::reason::Reason;
+use serde::{Deserialize, Serialize};
+
+/// Something that the agent derives from the cluster state and keeps applying until it succeeds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Effect {
+    Poolers,
+    VirtualIp,
+    Passwords,
+}
+
+pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
+    let failing = view.memory.failing_effects.iter();
+    let mut reasons: Vec<Reason> = failing.map(|(effect, error)| reason(*effect, error)).collect();
+    if view.state.holder == Some(view.me) && view.state.lacks_remote_copy() {
+        reasons.push(Reason::shut(
+            "commits-reach-another-site",
+            "\"sync_site\" is \"other\", but commits do not wait for a standby at another site",
+            "Check that each node has a \"site\" tag, and that enough remote standbys are streaming.",
+        ));
+    }
+    reasons
+}
+
+fn reason(effect: Effect, error: &str) -> Reason {
+    match effect {
+        Effect::Poolers => Reason::shut(
+            "poolers-respond",
+            error,
+            "Start PgBouncer, or correct \"poolers.pgbouncer\" in node.toml.",
+        ),
+        Effect::VirtualIp => Reason::shut(
+            "virtual-ip-works",
+            error,
+            "Correct the [address] section of node.toml, and restart the agent.",
+        ),
+        Effect::Passwords => Reason::shut(
+            "passwords-applied",
+            error,
+            "Check the server log, and locks on \"pg_authid\". The agent keeps retrying.",
+        ),
+    }
+}

@@ -1,0 +1,32 @@
+//! While the cluster is paused, the agent restarts no standby on its own and starts no server that an operator stopped.
+//!
+//! A server that the agent has stopped is started again, because commits may be waiting for it.
+
+use super::{Decision, NodeAction, NodeView, restarts};
+use crate::reason::Reason;
+use crate::view::Server;
+
+/// Replaces `decision` if the pause forbids it.
+pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> Decision<NodeAction> {
+    let Some(pause) = &view.state.pause else {
+        return decision;
+    };
+    let stops = decision.actions.iter().any(NodeAction::stops_standby);
+    let resumes = view.memory.stopped_by_agent || restarts::is_at_work(view);
+    let (found, next) = match view.pg.server {
+        Server::Down | Server::NoData if !resumes => (
+            "PostgreSQL is not running",
+            "Run \"pgctl resume\", or start PostgreSQL manually.",
+        ),
+        Server::Standby(_) if stops && !view.memory.copy_ordered => {
+            ("the standby needs a restart", "Run \"pgctl resume\".")
+        }
+        _ => return decision,
+    };
+    let found = format!("{found}, and the cluster is paused: {}", pause.reason);
+    let mut waiting = Decision::wait("paused", Reason::shut("automation-is-on", found, next));
+    if stops {
+        waiting.reasons.extend(decision.reasons);
+    }
+    waiting
+}

@@ -1,0 +1,331 @@
+//! Procedures, tags and pauses in combination.
+
+use crate::fixtures::{
+    N1, N2, N3, at, coordinator_view, down, node_view, primary, report, request, round, rule, serving,
+    standby, told, well,
+};
+use crate::restore::to;
+use agent_core::cluster::{
+    ClusterState, Command, EpochChange, FEATURE_LEVEL, Pause, PlannedSwitchover, PoolerPause, Procedure,
+    Rejected, Release, RestartAct, RestoreAct, SyncMode, SyncSite, UpgradeAct,
+};
+use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
+use agent_core::decide::node::{self, NodeAction};
+use agent_core::ids::{DataId, Epoch, NodeId};
+use agent_core::time::{MonoTime, WallTime};
+use agent_core::view::FenceReceipt;
+use std::collections::{BTreeMap, BTreeSet};
+
+const AT: WallTime = WallTime(0);
+const DUE: u64 = 1_000_000;
+const HOUR: u64 = 3_600_000;
+
+fn cluster(mode: SyncMode, tags: &[(NodeId, &str, &str)]) -> ClusterState {
+    let mut state = serving(mode);
+    state.level = FEATURE_LEVEL;
+    for (node, name, value) in tags {
+        let tags = state.tags.entry(*node).or_default();
+        tags.insert((*name).to_owned(), (*value).to_owned());
+    }
+    state
+}
+
+fn pause(state: &mut ClusterState) {
+    state.pause = Some(Pause {
+        reason: "maintenance".to_owned(),
+        since: AT,
+        until: None,
+    });
+}
+
+fn switchover(to: NodeId) -> Command {
+    Command::StartSwitchover {
+        request: request("switchover"),
+        to,
+        at: AT,
+    }
+}
+
+fn restart(act: RestartAct) -> Command {
+    Command::Restart {
+        request: matches!(act, RestartAct::Order { .. }).then(|| request("restart")),
+        act,
+        at: AT,
+    }
+}
+
+fn restart_n2(due: Option<u64>) -> Command {
+    restart(RestartAct::Order {
+        nodes: BTreeSet::from([N2]),
+        due: due.map(WallTime),
+        in_place: false,
+    })
+}
+
+fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
+    match decide(view).actions.into_iter().next()? {
+        ClusterAction::Propose(command) => Some(command),
+        _ => None,
+    }
+}
+
+fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
+    let reports = vec![
+        well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
+        well(N2, 1, standby(at(2, 300), true)),
+        well(N3, 1, standby(at(2, 300), true)),
+    ];
+    coordinator_view(N1, state, reports)
+}
+
+/// The grant after n1 has died and these standbys have pledged these positions.
+fn failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
+    let reports = [N2, N3].map(|node| report(node, standby(at(2, 300), false)));
+    let mut view = coordinator_view(N2, state, reports.to_vec());
+    view.memory.receipt = Some(FenceReceipt {
+        epoch: state.epoch,
+        node: N1,
+        incarnation: 1,
+        clean_end: None,
+        data: None,
+    });
+    let release = |(node, lsn): &(NodeId, u64)| {
+        let data = Some(DataId(u32::try_from(node.0).expect("small")));
+        (
+            *node,
+            Release {
+                data,
+                ..told(2, *lsn)
+            },
+        )
+    };
+    view.memory.round = Some(round(2, &pledged.iter().map(release).collect::<Vec<_>>()));
+    match proposal(&view) {
+        Some(Command::ChangeEpoch(change)) => *change,
+        _ => panic!("no grant: {:?}", decide(&view)),
+    }
+}
+
+fn refusal_id<T>(outcome: Result<T, Rejected>) -> Option<String> {
+    match outcome.err()? {
+        Rejected::Conflict { id, .. } => Some(id),
+        Rejected::Gate { gates } => panic!("{gates:?}"),
+    }
+}
+
+#[test]
+fn a_switchover_in_preparation_does_not_block_a_failover() {
+    let mut state = cluster(SyncMode::Quorum, &[(N3, "nofailover", "true")]);
+    state.sync = vec![rule(1, N1, 1, &[N2])];
+    state.apply(&switchover(N2)).expect("accepted");
+    let mut released = failover(&state, &[(N2, 300), (N3, 301)]);
+    assert_eq!(released.to, N2, "n3 is ahead by an unacknowledged commit");
+
+    let mut state = cluster(SyncMode::Quorum, &[]);
+    state.sync = vec![rule(1, N1, 1, &[N2])];
+    state.apply(&switchover(N3)).expect("accepted");
+    released = failover(&state, &[(N1, 299), (N2, 300)]);
+    assert_eq!(released.to, N2, "a silent target is not awaited");
+}
+
+#[test]
+fn the_first_commit_does_not_wait_for_a_delayed_standby() {
+    let pledged = [(N2, 300), (N3, 300)];
+    let first_rule = |mode, tags| failover(&cluster(mode, tags), &pledged).sync;
+    assert_eq!(first_rule(SyncMode::Quorum, &[]).k, 1);
+    assert_eq!(first_rule(SyncMode::Quorum, &[(N3, "delay", "1h")]).k, 0);
+    assert_eq!(first_rule(SyncMode::Strict, &[(N3, "delay", "1h")]).k, 1);
+}
+
+#[test]
+fn config_check_promises_only_what_the_tags_allow() {
+    let promises = |mode, tag: Option<(&str, &str)>, members: &[NodeId]| {
+        let tags: Vec<_> = tag.into_iter().map(|(name, value)| (N3, name, value)).collect();
+        let mut state = cluster(mode, &tags);
+        state.sync = vec![rule(1, N1, 1, members)];
+        state.survives(&state.settings).contains("survives the loss")
+    };
+    assert!(promises(SyncMode::Strict, None, &[N2, N3]));
+    assert!(promises(SyncMode::Strict, Some(("nofailover", "true")), &[N2]));
+    assert!(promises(SyncMode::Quorum, Some(("delay", "1h")), &[N2]));
+    assert!(!promises(SyncMode::Strict, Some(("delay", "1h")), &[N2]));
+    assert!(!promises(SyncMode::Strict, Some(("nosync", "true")), &[N2]));
+    assert!(!promises(
+        SyncMode::Quorum,
+        Some(("nofailover", "true")),
+        &[N2, N3]
+    ));
+}
+
+#[test]
+fn sync_site_outranks_eligibility_and_raises_an_alert_while_it_is_not_met() {
+    for tag in [
+        ("nofailover", "true"),
+        ("failover_priority", "0"),
+        ("delay", "1h"),
+    ] {
+        let sites = [(N1, "site", "east"), (N2, "site", "east"), (N3, "site", "west")];
+        let mut state = cluster(SyncMode::Quorum, &[&sites[..], &[(N3, tag.0, tag.1)]].concat());
+        state.settings.sync_site = SyncSite::Other;
+        assert_eq!(
+            crate::purpose::wanted_set(&state),
+            BTreeSet::from([N3]),
+            "{tag:?}"
+        );
+        for (member, alert) in [(N2, true), (N3, false)] {
+            state.sync = vec![rule(1, N1, 1, &[member])];
+            let view = node_view(N1, &state, primary(at(2, 300), 100, 1, &[(member, 300)]));
+            let reasons = node::decide(&view).reasons;
+            assert_eq!(
+                reasons.iter().any(|it| it.id == "commits-reach-another-site"),
+                alert
+            );
+        }
+    }
+}
+
+#[test]
+fn a_pause_stops_no_standby_and_strands_none_that_the_agent_stopped() {
+    let mut state = cluster(SyncMode::Strict, &[]);
+    pause(&mut state);
+    let mut diverged = node_view(N2, &state, standby(at(2, 300), true));
+    diverged.memory.diverged = Some(state.epoch);
+    assert_eq!(node::decide(&diverged).rule, "paused");
+    let mut stopped = node_view(N2, &state, down());
+    assert_eq!(node::decide(&stopped).rule, "paused");
+    stopped.memory.stopped_by_agent = true;
+    assert!(matches!(
+        node::decide(&stopped).actions[..],
+        [NodeAction::Start { .. }]
+    ));
+}
+
+#[test]
+fn a_scheduled_procedure_that_missed_its_window_does_not_run() {
+    let planned = Command::PlanSwitchover {
+        request: Some(request("night")),
+        planned: Some(PlannedSwitchover {
+            request: request("night"),
+            to: Some(N2),
+            due: WallTime(DUE),
+        }),
+        why: String::new(),
+        at: AT,
+    };
+    for scheduled in [planned, restart_n2(Some(DUE))] {
+        for paused in [false, true] {
+            let mut state = serving(SyncMode::Quorum);
+            state.apply(&scheduled).expect("accepted");
+            if paused {
+                pause(&mut state);
+            }
+            let mut view = healthy(&state);
+            view.wall = WallTime(DUE);
+            assert_eq!(proposal(&view).is_none(), paused);
+            view.wall = WallTime(DUE + HOUR);
+            let end = proposal(&view).expect("an end");
+            state.apply(&end).expect("accepted");
+            assert!(
+                state.planned_switchover.is_none() && state.switchover.is_none() && state.restart.is_none()
+            );
+        }
+    }
+}
+
+#[test]
+fn a_restart_ends_when_its_node_is_lost() {
+    for begun in [false, true] {
+        let mut state = serving(SyncMode::Quorum);
+        state.apply(&restart_n2(None)).expect("accepted");
+        if begun {
+            state
+                .apply(&restart(RestartAct::Begin { node: N2 }))
+                .expect("accepted");
+        }
+        for (silence, ends) in [(10_000, false), (HOUR, true)] {
+            let mut view = healthy(&state);
+            view.now = MonoTime(view.now.0 + silence);
+            for (node, (at, _)) in &mut view.reports.reports {
+                *at = if *node == N2 { *at } else { view.now };
+            }
+            let ended = matches!(
+                proposal(&view),
+                Some(Command::Restart {
+                    act: RestartAct::End { .. },
+                    ..
+                })
+            );
+            assert_eq!(ended, ends);
+        }
+    }
+}
+
+#[test]
+fn new_conflicts_apply_only_once_every_agent_knows_them() {
+    let upgrade = Command::Upgrade {
+        request: Some(request("upgrade")),
+        act: Box::new(UpgradeAct::Begin {
+            to: 18,
+            bin_dir: None,
+            port_offset: 1,
+            password: "x".into(),
+            transfer: None,
+            copies_files: false,
+        }),
+        at: AT,
+    };
+    let restore = Command::Restore {
+        request: Some(request("restore")),
+        act: Box::new(RestoreAct::Begin {
+            node: N2,
+            target: to(150),
+        }),
+        at: AT,
+    };
+    for (first, second, id, released) in [
+        (&upgrade, &restore, "upgrade-under-way", false),
+        (&restore, &restart_n2(None), "restore-under-way", false),
+        (&restore, &upgrade, "restore-under-way", true),
+        (&restore, &switchover(N2), "restore-under-way", true),
+        (&switchover(N2), &restore, "order-under-way", true),
+    ] {
+        for level in [2, 3] {
+            let mut state = serving(SyncMode::Quorum);
+            state.level = level;
+            state.apply(first).expect("accepted");
+            let expected = (released || level == 3).then_some(id);
+            assert_eq!(
+                refusal_id(state.apply(second)).as_deref(),
+                expected,
+                "{second:?} at {level}"
+            );
+        }
+    }
+    let mut paused = serving(SyncMode::Quorum);
+    pause(&mut paused);
+    assert_eq!(
+        refusal_id(paused.may_start(Procedure::Reinit)).as_deref(),
+        Some("paused")
+    );
+    assert!(paused.may_start(Procedure::ManualFailover).is_ok());
+}
+
+#[test]
+fn other_agents_end_a_pooler_pause_only_after_its_epoch() {
+    let mut state = cluster(SyncMode::Quorum, &[]);
+    let pause = Some(PoolerPause {
+        epoch: Epoch(1),
+        databases: BTreeMap::new(),
+    });
+    state
+        .apply(&Command::RecordPoolerPause { node: N1, pause })
+        .expect("accepted");
+    let owed = |state: &ClusterState| [N1, N2].map(|node| state.pooler_pauses_for(node).count());
+    assert_eq!(owed(&state), [1, 0]);
+    let grant = failover(&state, &[(N2, 300), (N3, 300)]);
+    state
+        .apply(&Command::ChangeEpoch(Box::new(grant)))
+        .expect("accepted");
+    assert_eq!(owed(&state), [1, 1]);
+    assert!(!state.accepts_clients(), "the new primary has not committed yet");
+}

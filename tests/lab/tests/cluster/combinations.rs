@@ -1,0 +1,207 @@
+//! Poolers, password rotation, pauses and standby clusters in combination with a change of primary.
+
+use crate::orders::{member, wait_explained};
+use crate::plain::Plain;
+use crate::scene::{RECOVERY, until_value, with_goods};
+use anyhow::{Context, Result, ensure};
+use lab::{Backend, Cluster, Haproxy, Lab, Node, Pgbouncer, sql, wait_until};
+use nix::sys::signal::Signal;
+use std::net::SocketAddr;
+use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
+
+const COUNT: &str = "SELECT count(*) FROM goods";
+const INSERT: &str = "INSERT INTO goods VALUES (0)";
+
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
+async fn connect(address: SocketAddr, user: &str, database: &str) -> Result<Client> {
+    let mut config = sql::config(address);
+    let (client, connection) = config.user(user).dbname(database).connect(NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+async fn until_paused(console: &Client, expected: &[&str]) -> Result<()> {
+    wait_until("the expected databases are paused", RECOVERY, || async {
+        let messages = console.simple_query("SHOW DATABASES").await?;
+        let paused = messages.iter().filter_map(|message| match message {
+            SimpleQueryMessage::Row(row) if row.get("paused") == Some("1") => row.get("name"),
+            _ => None,
+        });
+        let paused: Vec<&str> = paused.collect();
+        ensure!(paused == expected, "{paused:?}");
+        Ok(())
+    })
+    .await
+}
+
+/// Stops the WAL senders to the standbys whose names match `pattern`.
+async fn stall_standbys(primary: &Node, pattern: &str) -> Result<()> {
+    let query = format!(
+        "SELECT string_agg(pid::text, ',') FROM pg_stat_replication WHERE application_name ~ '{pattern}'"
+    );
+    for pid in sql::value(primary.pg_address()?, &query).await?.split(',') {
+        let pid = primary.host().outer_pid(pid.parse()?).context("a WAL sender")?;
+        lab::processes::signal(pid, Signal::SIGSTOP)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "pools").timing("default").build()?;
+    let (port, closed) = (lab::free_port()?, lab::free_port()?);
+    let consoles = [port, closed].map(|port| format!("host=127.0.0.1 port={port} user=pgctl"));
+    for name in cluster.names() {
+        cluster.node_mut(&name).config.poolers = format!("pgbouncer = {consoles:?}").parse()?;
+    }
+    with_goods(&mut cluster).await?;
+    let backends = cluster.data_nodes().map(|node| {
+        Ok(Backend {
+            name: node.name().to_owned(),
+            postgres: node.pg_address()?,
+            http: node.http_address(),
+        })
+    });
+    let proxy = Haproxy::start(&lab, &backends.collect::<Result<Vec<_>>>()?).await?;
+    let other = Plain::new(&lab, "other").await?;
+    let entry = |name: &str, to: SocketAddr| {
+        format!(
+            "{name} = host={} port={} dbname=postgres user=postgres\n",
+            to.ip(),
+            to.port()
+        )
+    };
+    let databases = entry("foreign", other.address) + &entry("held", proxy.read_write);
+    let generated = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
+    let generated = generated.replace("[databases]\n", &format!("[databases]\n{databases}"));
+    let pooler = Pgbouncer::start(&lab, lab.host("pooler")?, port, proxy.read_write, &generated).await?;
+    let console = connect(pooler.address, "pgctl", "pgbouncer").await?;
+    console.batch_execute("PAUSE held").await?;
+    let foreign = connect(pooler.address, "postgres", "foreign").await?;
+    foreign.batch_execute("BEGIN").await?;
+    let client = connect(pooler.address, "postgres", "postgres").await?;
+
+    // Neither another server's transaction nor a pooler that is down prevents it.
+    cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
+    client.batch_execute(INSERT).await?;
+    until_paused(&console, &["held"]).await?;
+    wait_explained(&cluster, "n1", &["poolers-respond"], RECOVERY).await?;
+    wait_until(
+        "status and the metrics show the pooler that is down",
+        RECOVERY,
+        || async {
+            let n1 = member(&cluster, "n1").await?.context("a member")?;
+            ensure!(n1["ailments"].to_string().contains(&closed.to_string()), "{n1}");
+            let metrics = lab::http::get(cluster.node("n1").http_address(), "/metrics", lab::DEADLINE)
+                .await?
+                .body;
+            ensure!(metrics.contains("check=\"poolers-respond\"} 1"), "{metrics}");
+            Ok(())
+        },
+    )
+    .await?;
+
+    // An open transaction keeps the pause from completing.
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    client.batch_execute("BEGIN").await?;
+    let switchover = ["switchover", "--to", "n3", "--yes"];
+    let cancel = async {
+        until_paused(&console, &["held", "postgres"]).await?;
+        cluster.pgctl_ok(&["switchover", "--cancel"]).await
+    };
+    let (canceled, _) = tokio::try_join!(cluster.pgctl(&switchover), cancel)?;
+    ensure!(canceled.status.code() == Some(1), "{canceled:?}");
+    until_paused(&console, &["held"]).await?;
+
+    tokio::select! {
+        ended = cluster.pgctl(&switchover) => anyhow::bail!("nothing was paused: {ended:?}"),
+        paused = until_paused(&console, &["held", "postgres"]) => paused?,
+    }
+    cluster.node_mut("n2").power_off()?;
+    until_paused(&console, &["held"]).await?;
+    until_value(pooler.address, COUNT, "1001").await?;
+    Ok(foreign.batch_execute("COMMIT").await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strict_mode_commits_through_a_pause_and_a_failover_during_a_password_rotation() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "strict").timing("default");
+    let mut cluster = builder.parameter("wal_level", "logical").build()?;
+    let (_, primary) = with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["config", "set", "sync_mode=strict"]).await?;
+    cluster.pgctl_ok(&["pause", "--reason", "maintenance"]).await?;
+    let reader = connect(cluster.node("n2").pg_address()?, "postgres", "postgres").await?;
+    sql::query(
+        primary,
+        "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
+    )
+    .await?;
+    wait_explained(
+        &cluster,
+        "n2",
+        &["automation-is-on", "logical-slots-are-kept"],
+        RECOVERY,
+    )
+    .await?;
+    reader.batch_execute(COUNT).await?;
+    sql::query(primary, "SELECT pg_drop_replication_slot('cdc')").await?;
+    // A switchover is allowed during a pause, and its former primary must come back.
+    cluster
+        .pgctl_ok(&["switchover", "--to", "n3", "--yes", "--lose-slots"])
+        .await?;
+    assert_eq!(cluster.wait_all_in_sync(RECOVERY).await?, "n3");
+    cluster.pgctl_ok(&["resume"]).await?;
+
+    stall_standbys(cluster.node("n3"), "^n").await?;
+    cluster.pgctl_ok(&["access", "passwords"]).await?;
+    cluster.node_mut("n3").power_off()?;
+    let primary = cluster.wait_for_primary(RECOVERY).await?;
+    cluster.node(&primary).sql(INSERT).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_cluster_that_cannot_rewind_follows_a_failover_and_can_be_reinitialized() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "source").data_nodes(2).witnesses(1);
+    let mut source = builder.timing("default").build()?;
+    let mut copy = Cluster::builder(&lab, "copy").data_nodes(1).build()?;
+    for name in ["n1", "n2"] {
+        let postgres = source
+            .node_mut(name)
+            .config
+            .postgres
+            .as_mut()
+            .context("a data node")?;
+        postgres
+            .hba
+            .push("host replication site all scram-sha-256".to_owned());
+    }
+    let (_, first) = with_goods(&mut source).await?;
+    sql::query(first, "CREATE ROLE site REPLICATION LOGIN PASSWORD 'secret'").await?;
+    let second = source.node("n2").pg_address()?;
+    copy.node_mut("n1").config.cluster.follows = format!(
+        "host={},{} port={},{} user=site password=secret",
+        first.ip(),
+        second.ip(),
+        first.port(),
+        second.port()
+    );
+    copy.start().await?;
+    let follower = copy.node("n1").pg_address()?;
+    until_value(follower, COUNT, "1000").await?;
+
+    // Only the standby cluster receives this commit.
+    stall_standbys(source.node("n1"), "^n2").await?;
+    sql::query(first, &format!("SET synchronous_commit = local; {INSERT}")).await?;
+    until_value(follower, COUNT, "1001").await?;
+    source.node_mut("n1").power_off()?;
+    source.wait_for_primary(RECOVERY).await?;
+    sql::query(second, "DELETE FROM goods WHERE id > 10").await?;
+    until_value(follower, COUNT, "10").await?;
+
+    copy.pgctl_ok(&["reinit", "n1", "--yes"]).await?;
+    sql::query(second, INSERT).await?;
+    until_value(follower, COUNT, "11").await
+}
