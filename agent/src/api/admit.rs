@@ -4,8 +4,8 @@ use super::refusal;
 use crate::config::{HostPort, nearest};
 use crate::ports::{Consensus, Overview};
 use agent_core::cluster::{
-    Applied, ClusterState, Command, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, Unfit,
-    choose_target, fit_for_switchover, keeps_all_slots,
+    Applied, ClusterState, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, Unfit, choose_target,
+    fit_for_switchover, keeps_all_slots,
 };
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::units::{Size, Span};
@@ -212,13 +212,11 @@ pub(super) fn allow_failover(
     ))
 }
 
-/// The command that cancels a switchover whose primary has not begun to shut down.
-pub(super) fn cancel_preparation(state: &ClusterState) -> Option<Command> {
-    let running = state.switchover.as_ref()?;
-    let preparing = running.phase == SwitchoverPhase::Preparing;
-    preparing.then(|| Command::EndSwitchover {
-        request: running.request.clone(),
-        why: "canceled by an operator".to_owned(),
-        at: crate::wall_time::stamp(),
-    })
+/// The feature level from which every agent applies `CancelSwitchover`.
+const CANCEL_LEVEL: u64 = 3;
+
+/// Whether a cancellation applies to a switchover in preparation rather than to a scheduled one.
+pub(super) fn cancels_preparation(state: &ClusterState) -> bool {
+    let phase = state.switchover.as_ref().map(|running| running.phase);
+    phase == Some(SwitchoverPhase::Preparing) && state.level >= CANCEL_LEVEL
 }

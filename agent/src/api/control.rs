@@ -7,7 +7,7 @@
 pub use super::control_service::ControlService;
 
 use super::admit::{
-    allow_failover, cancel_preparation, earlier, leaving_member, member, new_member, switchover_target,
+    allow_failover, cancels_preparation, earlier, leaving_member, member, new_member, switchover_target,
 };
 use super::control_service::understood;
 use super::progress::{Kind, ProgressStream, Watched, follow};
@@ -115,8 +115,10 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
-        if let Some(cancel) = cancel_preparation(&state).filter(|_| due_unix_ms == 0) {
-            return self.change(cancel).await;
+        if due_unix_ms == 0 && cancels_preparation(&state) {
+            return self
+                .change(Command::CancelSwitchover { request, at: now() })
+                .await;
         }
         understood(&state, "scheduled switchovers")?;
         let to = Some(to).filter(|to| !to.is_empty());

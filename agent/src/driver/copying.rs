@@ -105,6 +105,7 @@ async fn came(node: &Node, epoch: Epoch, by: Option<Rung>) -> Result<(), Perform
     desk.came_by = by;
     desk.memory.diverged = None;
     desk.memory.rewind_failed = None;
+    desk.rewind_failures.1 = 0;
     Ok(())
 }
 

@@ -73,9 +73,15 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             last_epoch = current.epoch;
             forget_epoch(&node);
         }
-        let connects = matches!(&pg.server, Server::Standby(standby) if standby.receiver.is_none());
+        let connects = match &pg.server {
+            Server::Standby(standby) => !standby.receiver.as_ref().is_some_and(|it| it.streaming),
+            _ => false,
+        };
         if connects && stream_first_until.is_some_and(|until| now < until) {
             server.instance.interrupt_restore_command();
+        }
+        if doing.is_none() && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
+            node.desk().memory.stopped_by_agent = false;
         }
         remember(&node, &current, &pg);
         super::replay_conflicts::resolve(&node, &current, &pg);

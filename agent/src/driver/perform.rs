@@ -289,12 +289,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
             let mut desk = node.desk();
             desk.memory.broken = server.instance.half_rewound();
             // The role for a source cluster may lack the privileges for a rewind, but can always take a base backup.
-            let denied = from.outside
-                && matches!(
-                    error,
-                    PgError::Connect { answered: true, .. } | PgError::Sql { .. }
-                );
-            if error.is_in_the_data() || denied {
+            if error.is_in_the_data() || (from.outside && error.is_denied()) {
                 rewind_was_of_no_use(&mut desk, epoch);
             }
             Err(error.into())

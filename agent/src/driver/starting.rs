@@ -30,7 +30,6 @@ pub(super) async fn start(node: &Arc<Node>, server: &ServerSide, conf: Conf) -> 
     let started = server.instance.start(&starting).await;
     node.desk().memory.job_failed_at = started.is_err().then(|| node.clock.now());
     started?;
-    node.desk().memory.stopped_by_agent = false;
     node.desk().started = *server.instance.postmaster().borrow();
     hands.conf = Some(conf);
     let restarted = std::mem::take(&mut node.desk().restarting);

@@ -142,6 +142,17 @@ impl PgError {
         }
     }
 
+    /// Whether the server refused for lack of a privilege, a `pg_hba.conf` entry or the database, which no retry changes.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        let (PgError::Connect { why, .. } | PgError::Sql { why, .. }) = self else {
+            return false;
+        };
+        ["42501", "28000", "3D000"]
+            .iter()
+            .any(|code| why.contains(&format!("(SQLSTATE {code})")))
+    }
+
     pub(super) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PgError {
         let path = path.to_owned();
         move |source| PgError::File { action, path, source }

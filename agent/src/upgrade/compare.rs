@@ -12,8 +12,8 @@ use proto::upgrade::CompareReply;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How often what differs is looked at again.
-const ROUNDS: usize = 6;
+/// The comparison ends after this many rounds in a row in which no further bucket was seen equal.
+const ROUNDS: usize = 10;
 /// How long replication gets between two looks.
 const BETWEEN: Duration = Duration::from_millis(300);
 /// How far behind the side that follows may be.
@@ -103,8 +103,9 @@ async fn table(
     let sql = question(&from, table).await?;
     let mut open: Option<Vec<String>> = None;
     let mut rows = 0;
-    for round in 0..ROUNDS {
-        if round > 0 {
+    let mut fruitless = 0;
+    while fruitless < ROUNDS {
+        if open.is_some() {
             tokio::time::sleep(BETWEEN).await;
         }
         turnover::pass_a_mark(&from, &to, database, Mark::Comparison, IN_STEP_WITHIN).await?;
@@ -115,7 +116,7 @@ async fn table(
             .filter_map(|(count, _)| count.parse::<u64>().ok())
             .sum();
         let differs = |bucket: &&String| here.get(*bucket) != there.get(*bucket);
-        let left = match &open {
+        let left: Vec<String> = match &open {
             Some(open) => open.iter().filter(differs).cloned().collect(),
             None => {
                 let mut all: Vec<&String> = here.keys().chain(there.keys()).collect();
@@ -125,6 +126,8 @@ async fn table(
             }
         };
         let done = left.is_empty();
+        let progressed = open.as_ref().is_some_and(|open| left.len() < open.len());
+        fruitless = if progressed { 0 } else { fruitless + 1 };
         open = Some(left);
         if done {
             break;

@@ -209,6 +209,7 @@ impl ClusterState {
                 )),
             },
             Command::EndSwitchover { request, why, at } => self.abort_switchover(request, why, *at),
+            Command::CancelSwitchover { at, .. } => self.cancel_switchover(*at),
             Command::OrderFailover {
                 request,
                 to,
@@ -469,6 +470,7 @@ impl Command {
             | Command::FenceNode { request, .. }
             | Command::UnfenceNode { request, .. }
             | Command::StartSwitchover { request, .. }
+            | Command::CancelSwitchover { request, .. }
             | Command::OrderFailover { request, .. } => Some(request),
             Command::RecordStonith { request, .. }
             | Command::Rollout { request, .. }

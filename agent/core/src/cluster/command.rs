@@ -256,6 +256,11 @@ pub enum Command {
         node: NodeId,
         pause: Option<super::PoolerPause>,
     },
+    /// An operator cancels the switchover, unless its primary is already shutting down; from level 3 on.
+    CancelSwitchover {
+        request: RequestId,
+        at: WallTime,
+    },
 }
 
 /// Why an epoch was granted.
@@ -362,6 +367,7 @@ impl Command {
             | Command::StartSwitchover { at, .. }
             | Command::StopForSwitchover { at, .. }
             | Command::EndSwitchover { at, .. }
+            | Command::CancelSwitchover { at, .. }
             | Command::OrderFailover { at, .. }
             | Command::DropFailoverOrder { at, .. }
             | Command::FenceNode { at, .. }

@@ -84,6 +84,18 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    pub(super) fn cancel_switchover(&mut self, at: WallTime) -> Outcome {
+        match self.switchover.clone() {
+            Some(running) if running.phase == SwitchoverPhase::Preparing => {
+                self.abort_switchover(&running.request, "canceled by an operator", at)
+            }
+            _ => Err(conflict(
+                "switchover-running",
+                "cannot cancel the switchover: it is no longer being prepared; see \"pgctl status\"",
+            )),
+        }
+    }
+
     pub(super) fn order_failover(
         &mut self,
         request: &RequestId,

@@ -52,6 +52,15 @@ impl ClusterState {
         prefer(&|node| self.may_take_over(*node));
     }
 
+    /// Whether a switchover may go to `node` although commits do not wait for it: `sync_site` has left only nodes in the
+    /// synchronous set that cannot be promoted. A clean shutdown sends all WAL to `node`, and the promotion gate checks that.
+    pub(crate) fn replaces_synchronous_target(&self, node: NodeId) -> bool {
+        let rule = self.sync_rule().filter(|rule| rule.k > 0);
+        self.settings.sync_site == SyncSite::Other
+            && self.may_be_waited_for(node)
+            && rule.is_some_and(|rule| !rule.members.iter().any(|member| self.may_take_over(*member)))
+    }
+
     /// Whether `sync_site = other` is set, but a commit can be acknowledged without a copy at another site.
     #[must_use]
     pub fn lacks_remote_copy(&self) -> bool {

@@ -165,7 +165,8 @@ pub fn choose_target(
         .data_members()
         .filter(|(node, _)| state.holder != Some(*node))
     {
-        let in_set = rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&node));
+        let in_set = rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&node))
+            || state.replaces_synchronous_target(node);
         if let Some(why) = state.held_back(node) {
             refused.push(format!("node \"{}\" {why}", member.name));
         } else if state.fenced.contains_key(&node) {

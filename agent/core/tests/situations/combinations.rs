@@ -7,14 +7,15 @@ use crate::fixtures::{
 use crate::restore::to;
 use agent_core::cluster::{
     ClusterState, Command, EpochChange, FEATURE_LEVEL, Pause, PlannedSwitchover, PoolerPause, Procedure,
-    Rejected, Release, RestartAct, RestoreAct, SyncMode, SyncSite, UpgradeAct,
+    Rejected, Release, RestartAct, RestoreAct, SyncMode, SyncSite, UpgradeAct, choose_target,
 };
-use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
+use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide, switchover_checks};
 use agent_core::decide::node::{self, NodeAction};
 use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::FenceReceipt;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 const AT: WallTime = WallTime(0);
 const DUE: u64 = 1_000_000;
@@ -328,4 +329,37 @@ fn other_agents_end_a_pooler_pause_only_after_its_epoch() {
         .expect("accepted");
     assert_eq!(owed(&state), [1, 1]);
     assert!(!state.accepts_clients(), "the new primary has not committed yet");
+}
+
+#[test]
+fn a_switchover_can_be_canceled_only_before_the_shutdown() {
+    for stopping in [false, true] {
+        let mut state = cluster(SyncMode::Quorum, &[]);
+        state.apply(&switchover(N2)).expect("accepted");
+        if stopping {
+            let request = request("switchover");
+            state
+                .apply(&Command::StopForSwitchover { request, at: AT })
+                .expect("accepted");
+        }
+        let request = request("cancel");
+        let canceled = state.apply(&Command::CancelSwitchover { request, at: AT });
+        assert_eq!(
+            (canceled.is_err(), state.switchover.is_some()),
+            (stopping, stopping)
+        );
+    }
+}
+
+#[test]
+fn a_local_standby_is_the_switchover_target_if_the_remote_one_cannot_be_promoted() {
+    let mut state = serving(SyncMode::Quorum);
+    state.members.get_mut(&N3).expect("a member").nofailover = true;
+    state.settings.sync_site = SyncSite::Other;
+    state.sync = vec![rule(1, N1, 1, &[N3])];
+    let view = healthy(&state);
+    let target = choose_target(&state, &view.reports, |_| Some(Duration::ZERO));
+    assert_eq!(target.ok(), Some(N2));
+    let checks = switchover_checks(&state, &view.reports, view.now, N1, N2);
+    assert!(checks.iter().all(|check| check.open), "{checks:?}");
 }

@@ -88,16 +88,20 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
     }
     let paused = view.state.pause.is_some();
     let late = due > 0 && now > due.saturating_add(LATEST_MS);
-    if late && order.turn.is_none() && (paused || !is_between_nodes(view, holder)) {
+    if late && order.turn.is_none() {
         let obstacle = match whose_turn(view, holder, order) {
-            _ if paused => ": the cluster is paused".to_owned(),
-            Err(reason) => format!(": {}", reason.found),
-            Ok(_) => String::new(),
+            _ if paused => Some(": the cluster is paused".to_owned()),
+            // One slow shutdown can outlast the window, and the synchronous set must then still settle.
+            Err(_) if has_begun(view) && all_stream(view, holder) => None,
+            Err(reason) => Some(format!(": {}", reason.found)),
+            Ok(_) => (!has_begun(view)).then(String::new),
         };
-        return Some(end(
-            view,
-            format!("the scheduled time window has passed{obstacle}"),
-        ));
+        if let Some(obstacle) = obstacle {
+            return Some(end(
+                view,
+                format!("the scheduled time window has passed{obstacle}"),
+            ));
+        }
     }
     if paused {
         return None;
@@ -162,21 +166,16 @@ fn is_lost(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     silent_since.is_some_and(|since| view.now.since(since) > NODE_LOST_AFTER)
 }
 
-/// Whether the restart has begun and every standby streams again. One slow shutdown can outlast the time window, and
-/// the next node must then still wait for the synchronous set to settle.
-fn is_between_nodes(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
-    let begun = view
-        .state
-        .events
-        .iter()
-        .rev()
+fn has_begun(view: &CoordinatorView<'_>) -> bool {
+    let events = view.state.events.iter().rev();
+    events
         .take_while(|event| event.kind != "restart-ordered")
-        .any(|event| event.kind == "server-restarts");
-    begun
-        && view
-            .state
-            .data_members()
-            .all(|(node, _)| node == holder || streams(view, node))
+        .any(|event| event.kind == "server-restarts")
+}
+
+fn all_stream(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+    let mut nodes = view.state.data_members();
+    nodes.all(|(node, _)| node == holder || streams(view, node))
 }
 
 fn act(rule: &'static str, view: &CoordinatorView<'_>, act: RestartAct) -> Next {

@@ -187,7 +187,9 @@ pub fn switchover_checks(
                 .state
                 .sync_rule()
                 .zip(connection)
-                .is_some_and(|(rule, (replica, _))| rule.lists(replica)));
+                .is_some_and(|(rule, (replica, _))| {
+                    rule.lists(replica) || view.state.replaces_synchronous_target(to)
+                }));
     let member = if in_sync {
         Reason::open(
             "target-in-sync",
