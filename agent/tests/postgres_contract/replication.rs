@@ -291,11 +291,15 @@ fn a_change_of_the_synchronous_set_does_not_wait_for_a_hung_standby() {
         let first = bench.standby_of(&primary, "a").await;
         let second = bench.standby_of(&primary, "b").await;
         primary.pg.reconfigure(&with_set("ANY 2 (a, b)")).await.unwrap();
-        let view = primary.until_primary(|view| view.standbys.len() == 2).await;
-        assert!(
-            view.standbys.iter().all(|standby| standby.sync_state == "quorum"),
-            "{view:?}"
-        );
+        primary
+            .until_primary(|view| {
+                view.standbys
+                    .iter()
+                    .filter(|it| it.sync_state == "quorum")
+                    .count()
+                    == 2
+            })
+            .await;
         let receiver: i32 = second
             .value("SELECT pid FROM pg_stat_wal_receiver")
             .await
