@@ -79,7 +79,7 @@ bench-failover: ## Compare failover with Patroni; RUNS=5; writes bench/results/f
 	@scripts/install-deps bench
 	@$(MAKE) --no-print-directory build
 	@servers=$$(scripts/test-servers) && patroni=$$(scripts/patroni-venv target/patroni) && \
-	  cargo build --release --locked --package lab --bin bench-failover && \
+	  cargo build --release --locked --package bench-cluster --bin bench-failover && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/bench-failover --patroni "$$patroni" \
 	    --runs $(or $(RUNS),5) $(BENCH_ARGS)
 
@@ -95,13 +95,13 @@ bench-ddl: ## Measure client stalls during schema changes, and compare linters; 
 	@scripts/install-deps bench
 	@$(MAKE) --no-print-directory build
 	@servers=$$(scripts/test-servers) && squawk=$$(scripts/squawk-venv target/squawk) && \
-	  cargo build --release --locked --package lab --bin bench-ddl && \
+	  cargo build --release --locked --package bench-cluster --bin bench-ddl && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/bench-ddl --squawk "$$squawk" $(BENCH_ARGS)
 
 .PHONY: bench-upgrade
 bench-upgrade: deps ## Measure write downtime in a major upgrade; CUTOVERS=30; writes bench/results/upgrade.json
 	@$(MAKE) --no-print-directory build
-	@servers=$$(scripts/test-servers) && cargo build --release --locked --package lab --bin bench-upgrade && \
+	@servers=$$(scripts/test-servers) && cargo build --release --locked --package bench-cluster --bin bench-upgrade && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/bench-upgrade --cutovers $(or $(CUTOVERS),30) $(BENCH_ARGS)
 
 .PHONY: install

@@ -2,12 +2,8 @@
 
 mod fences;
 
-use crate::api::control::ControlService;
-use crate::api::http::{HttpLimits, HttpServer};
-use crate::api::{Authorised, Late, Visits, listen, take_over};
-use crate::archive::{self, Archive, ArchiveConfig, ArchiveService, Sight};
 use crate::config::{NodeConfig, Postgres};
-use crate::consensus::{ConsensusRoom, InitialMember, RaftTiming, StartConfig, peer_server};
+use crate::credentials::{keep_in_step, trust};
 use crate::driver::coordinator::Coordinator;
 use crate::driver::node::{Guards, Node, Start};
 use crate::driver::supervision::SupervisionService;
@@ -15,25 +11,31 @@ use crate::driver::{
     Clock, DriverDevices, DriverOverview, DriverServer, announce, certificate, follow_state, node_loop, note,
     passwords, publisher, reporter, take_up_restored, watchman,
 };
-use crate::fencing::stonith::Stonith;
-use crate::fencing::{Fencer, Hold};
 use crate::guard_command::kill_by;
 use crate::lease::{self, Fences, Lease};
-use crate::links::{Connector, keep_in_step, let_in, trust};
 use crate::neighbours::{Hooks, PoolerNews, Poolers};
-use crate::ports::{Consensus, Overview, SchemaServer, WalCommands};
-use crate::postgres::Instance;
-use crate::rollout::{RolloutService, Rollouts};
 use crate::server_config::{credentials, member, names_of_server, server_config};
 use crate::stopping::{self, EndsWith, Stoppable, consensus_failed, ended_without_a_word, give_up};
 use crate::upgrade::{NodeFile, UpgradeService, Upgrades};
-use crate::{endpoints, hardening, incarnation, notify, telemetry};
+use crate::{endpoints, incarnation, notify, telemetry};
+use agent_api::control::ControlService;
+use agent_api::http::{HttpLimits, HttpServer};
+use agent_api::{Authorised, Late, Visits, listen, take_over};
+use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveService, Sight};
+use agent_consensus::{ConsensusRoom, InitialMember, RaftTiming, StartConfig, peer_server};
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::Effect;
 use agent_core::health::{HealthSnapshot, Instants};
 use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
 use agent_core::timing::TimingProfile;
+use agent_fencing::stonith::Stonith;
+use agent_fencing::{Fencer, Hold};
+use agent_ports::hardening;
+use agent_ports::links::{Connector, let_in};
+use agent_ports::{Consensus, Overview, SchemaServer, WalCommands};
+use agent_postgres::Instance;
+use agent_rollout::{RolloutService, Rollouts};
 use anyhow::Context;
 use proto::archive::archive_server::ArchiveServer;
 use proto::control::control_server::ControlServer;

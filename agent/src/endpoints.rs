@@ -1,7 +1,7 @@
 //! Tells `pgctl` on this machine where the agents are: this one may listen on any address, and its configuration is for root alone.
 
 use crate::config::NodeConfig;
-use crate::service_manager;
+use agent_ports::service_manager;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,12 +1,12 @@
 //! `pgctl-agent guard`: how the agent starts its guard, and what the guard is made of.
 
 use crate::config::{Log, LogFormat};
-use crate::fencing::guard::{self, Duties};
-use crate::fencing::{Ended, Kill};
 use crate::lease::clock;
-use crate::postgres::TreeKiller;
 use crate::telemetry;
 use agent_core::sabotage::Rule;
+use agent_fencing::guard::{self, Duties};
+use agent_fencing::{Ended, Kill};
+use agent_postgres::TreeKiller;
 use clap::Args;
 use std::ffi::OsString;
 use std::path::PathBuf;

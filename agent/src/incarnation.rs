@@ -1,8 +1,8 @@
 //! Counts the starts of this agent, durably: the number tells a lease's renewals, and its receipts, from those of the
 //! agent's former lives.
 
-use crate::durable;
-use crate::sealed::{self, Sealed};
+use agent_ports::durable;
+use agent_ports::sealed::{self, Sealed};
 use std::fs;
 use std::io;
 use std::path::Path;

@@ -1,34 +1,17 @@
 //! pgctl-agent: the shell around the pure core.
 
-pub mod api;
 pub mod app;
-pub mod archive;
 pub mod config;
-pub mod consensus;
+pub mod credentials;
 pub mod driver;
-pub mod durable;
 pub mod endpoints;
-pub mod failpoint;
-pub mod fencing;
 pub mod guard_command;
-pub mod hardening;
 pub mod incarnation;
 pub mod lease;
-pub mod links;
-pub mod names;
 pub mod neighbours;
 pub mod notify;
-pub mod other_site;
-pub mod ports;
-pub mod postgres;
 pub mod probing;
-pub mod refusal;
-pub mod rollout;
-pub mod sealed;
-pub mod secrets;
 pub mod server_config;
-pub mod service_manager;
 pub mod stopping;
 pub mod telemetry;
 pub mod upgrade;
-pub mod wall_time;

@@ -1,14 +1,14 @@
 //! `pgctl-agent`: reads its configuration, starts, and runs until it is told to stop.
 
 use agent::config::{self, ConfigError, Loaded};
-use agent::consensus::TooOld;
-use agent::consensus::store::OpenError;
 use agent::guard_command::GuardArguments;
-use agent::postgres::refused_settings;
 use agent::server_config::server_config;
 use agent::stopping::EndsWith;
 use agent::upgrade::NodeFile;
-use agent::{app, links, telemetry};
+use agent::{app, credentials, telemetry};
+use agent_consensus::TooOld;
+use agent_consensus::store::OpenError;
+use agent_postgres::refused_settings;
 use clap::{Parser, Subcommand};
 use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
         return print(&loaded.dump());
     }
     if let Some(postgres) = &loaded.config.postgres
-        && let Err(error) = agent::postgres::reject_empty_mount_point(&postgres.data_dir)
+        && let Err(error) = agent_postgres::reject_empty_mount_point(&postgres.data_dir)
     {
         telemetry::complain(format!("pgctl-agent: {error}"));
         // A member whose disk was replaced must still vote.
@@ -110,7 +110,7 @@ fn main() -> ExitCode {
 
 /// Says what is wrong with a configuration that can be read, and how much room its times leave.
 fn check(loaded: &Loaded) -> ExitCode {
-    if let Err(error) = links::trust(&loaded.config.security) {
+    if let Err(error) = credentials::trust(&loaded.config.security) {
         telemetry::complain(format!("{error:#}"));
         return ExitCode::from(ConfigError::EXIT_CODE);
     }

@@ -1,9 +1,9 @@
 //! What is known of this node's server before it is looked at: from the node's file, and from the cluster's secrets.
 
 use crate::config::{NodeConfig, Postgres};
-use crate::ports::WalCommands;
-use crate::postgres::{Credentials, InstanceConfig};
 use agent_core::cluster::{ClusterState, Member, MemberKind};
+use agent_ports::WalCommands;
+use agent_postgres::{Credentials, InstanceConfig};
 use std::collections::BTreeMap;
 
 /// What the node's configuration says of its server.

@@ -2,9 +2,10 @@
 //! server is stopped in order, and a primary hands over first.
 
 use crate::driver::node::Node;
-use crate::postgres::Instance;
-use crate::{driver, notify, service_manager};
+use crate::{driver, notify};
 use agent_core::view::WatchdogState;
+use agent_ports::service_manager;
+use agent_postgres::Instance;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};

@@ -30,6 +30,14 @@ fn is_logged(event: &Metadata<'_>) -> bool {
     !(raft_error && RAFT_IS_STOPPING.load(Ordering::SeqCst))
 }
 
+/// Translates the targets of released versions, such as `agent::postgres`, for the modules that are now crates.
+fn with_crate_targets(directives: &str) -> String {
+    let crates = ["api", "archive", "consensus", "fencing", "postgres", "rollout"];
+    crates.iter().fold(directives.to_owned(), |directives, name| {
+        directives.replace(&format!("agent::{name}"), &format!("agent_{name}"))
+    })
+}
+
 /// Sends the log to standard error, where systemd picks it up. `level` is a level or tracing's directives.
 ///
 /// # Errors
@@ -39,7 +47,7 @@ pub fn start(log: &Log) -> Result<(), String> {
     // tokio-postgres logs statements, including their passwords, at debug level.
     let directives = format!(
         "openraft=error,h2=warn,hyper=warn,tonic=warn,tower=warn,tokio_postgres=info,{}",
-        log.level
+        with_crate_targets(&log.level)
     );
     let filter = EnvFilter::try_new(directives).map_err(|error| format!("log.level: {error}"))?;
     let output = Output {
@@ -157,6 +165,14 @@ impl<W: Write> Write for Lines<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn released_log_targets_still_select_their_modules() {
+        assert_eq!(
+            with_crate_targets("info,agent::postgres=debug,agent::lease=trace"),
+            "info,agent_postgres=debug,agent::lease=trace"
+        );
+    }
 
     fn written(priority: &'static str, text: &str) -> String {
         let mut lines = Lines {

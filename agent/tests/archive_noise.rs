@@ -1,8 +1,8 @@
 //! Rubbish on the socket of `pgctl-wal`: whatever is asked, nothing is called archived that is not, and the archive goes on.
 
-use agent::archive::{Archive, ArchiveConfig, Sight};
-use agent::ports::{ArchiveStream, BackupSource, SourceFacts};
+use agent_archive::{Archive, ArchiveConfig, Sight};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
+use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
 use futures::future::BoxFuture;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;

@@ -1,8 +1,8 @@
 //! An agent takes over the state directory of each release. `released/README.md` describes the fixtures.
 
-use agent::consensus::{ConsensusRoom, RaftTiming, StartConfig};
 use agent::incarnation;
 use agent::lease::PledgeFile;
+use agent_consensus::{ConsensusRoom, RaftTiming, StartConfig};
 use agent_core::cluster::{Member, MemberKind, Settings};
 use std::collections::BTreeMap;
 use std::fs;

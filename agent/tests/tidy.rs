@@ -33,22 +33,7 @@ const LINES_MAX: usize = 600;
 
 #[test]
 fn no_file_is_too_long() {
-    for below in [
-        "agent/src",
-        "agent/core",
-        "agent/ddl",
-        "agent/os-account",
-        "agent/pg-client",
-        "agent/repository",
-        "agent/trust",
-        "agent/wal-helper",
-        "agent/tests",
-        "ctl/src",
-        "proto/src",
-        "tests/lab",
-        "tests/jepsen-style",
-        "tests/mangled",
-    ] {
+    for below in ["agent", "bench", "ctl/src", "proto/src", "tests"] {
         for (path, text) in sources(below) {
             let lines = text.lines().count();
             assert!(
@@ -60,117 +45,52 @@ fn no_file_is_too_long() {
     }
 }
 
+/// The compiler keeps the adapter crates from using the driver. This keeps them from using each other.
 #[test]
-fn adapters_know_neither_each_other_nor_the_driver() {
+fn adapter_crates_depend_only_on_the_ports() {
+    let adapters = ["api", "archive", "consensus", "fencing", "postgres", "rollout"];
+    for adapter in adapters {
+        let path = root().join("agent").join(adapter).join("Cargo.toml");
+        let manifest = fs::read_to_string(path).expect("a manifest");
+        for other in adapters {
+            let dependency = format!("agent-{other}.workspace");
+            assert!(!manifest.contains(&dependency), "{adapter} depends on {other}");
+        }
+    }
+}
+
+#[test]
+fn modules_of_the_agent_are_layered() {
     let forbidden = [
         (
-            "agent/src/postgres",
-            vec![
-                "consensus",
-                "driver",
-                "api",
-                "lease",
-                "fencing",
-                "probing",
-                "rollout",
-                "app",
-            ],
+            "probing",
+            "agent_consensus agent_api agent_fencing crate::driver crate::lease crate::app",
         ),
         (
-            "agent/src/probing",
-            vec!["consensus", "driver", "api", "lease", "fencing", "app"],
+            "lease",
+            "agent_consensus agent_api agent_postgres crate::driver crate::app",
         ),
         (
-            "agent/src/consensus",
-            vec!["postgres", "driver", "api", "lease", "fencing", "app"],
+            "config",
+            "agent_consensus agent_api agent_postgres crate::driver crate::lease crate::app",
         ),
         (
-            "agent/src/fencing",
-            vec!["consensus", "driver", "api", "lease", "postgres", "app"],
+            "upgrade",
+            "agent_consensus agent_api agent_fencing agent_archive agent_rollout crate::driver crate::lease crate::app",
         ),
         (
-            "agent/src/lease",
-            vec!["consensus", "driver", "api", "postgres", "app"],
-        ),
-        (
-            "agent/src/config",
-            vec![
-                "consensus",
-                "driver",
-                "api",
-                "lease",
-                "fencing",
-                "postgres",
-                "app",
-            ],
-        ),
-        (
-            "agent/src/archive",
-            vec![
-                "consensus",
-                "driver",
-                "api",
-                "lease",
-                "fencing",
-                "postgres",
-                "probing",
-                "app",
-            ],
-        ),
-        (
-            "agent/src/links",
-            vec![
-                "consensus",
-                "driver",
-                "api",
-                "lease",
-                "fencing",
-                "postgres",
-                "app",
-            ],
-        ),
-        (
-            "agent/src/rollout",
-            vec![
-                "consensus",
-                "driver",
-                "api",
-                "lease",
-                "fencing",
-                "postgres",
-                "probing",
-                "archive",
-                "app",
-            ],
-        ),
-        (
-            "agent/src/upgrade",
-            vec![
-                "consensus",
-                "driver",
-                "api",
-                "lease",
-                "fencing",
-                "probing",
-                "archive",
-                "rollout",
-                "app",
-            ],
-        ),
-        (
-            "agent/src/driver",
-            vec!["api", "app", "config", "rollout", "upgrade"],
-        ),
-        (
-            "agent/src/api",
-            vec!["consensus", "driver", "lease", "fencing", "postgres", "app"],
+            "driver",
+            "agent_api agent_rollout crate::app crate::config crate::upgrade",
         ),
     ];
-    for (below, rooms) in forbidden {
-        for (path, text) in sources(below) {
-            for room in &rooms {
-                let used = format!("crate::{room}::");
-                assert!(!text.contains(&used), "{} uses {used}", path.display());
+    for (module, others) in forbidden {
+        for (path, text) in sources(&format!("agent/src/{module}")) {
+            for other in others.split(' ') {
+                assert!(
+                    !text.contains(&format!("{other}::")),
+                    "{} uses {other}",
+                    path.display()
+                );
             }
         }
     }

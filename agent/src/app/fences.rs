@@ -2,12 +2,12 @@
 
 use super::Agent;
 use crate::config::FencePolicy;
-use crate::fencing::guard::{Guard, GuardProgram};
-use crate::fencing::kernel_lease::{KernelLeasing, Place};
-use crate::fencing::watchdog::{Device, KernelWatchdog, LeaseSight, Watchdog};
 use crate::guard_command::GuardArguments;
 use crate::lease::{self, Lease};
 use agent_core::view::FenceLayerState;
+use agent_fencing::guard::{Guard, GuardProgram};
+use agent_fencing::kernel_lease::{KernelLeasing, Place};
+use agent_fencing::watchdog::{Device, KernelWatchdog, LeaseSight, Watchdog};
 use anyhow::Context;
 
 impl Agent<'_> {

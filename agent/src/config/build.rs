@@ -1,13 +1,11 @@
 //! From what was given to a [`NodeConfig`]: each value's own form first, then what must hold between them.
 
-use super::model::{
-    Cluster, ClusterMember, HostPort, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security,
-};
+use super::model::{Cluster, ClusterMember, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security};
 use super::reader::{Reader, scalar};
-use super::{contradictions, nearest};
-use crate::other_site;
+use super::{HostPort, contradictions, nearest};
 use ::config::{Value, ValueKind};
 use agent_core::cluster::{AssignError, OtherSite, SETTING_KEYS, Settings, SettingsError, normalize_tag};
+use agent_ports::other_site;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};

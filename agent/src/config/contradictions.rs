@@ -1,6 +1,7 @@
 //! What must hold between values that are each right by themselves.
 
-use super::model::{ClusterMember, FencePolicy, NodeConfig, Security};
+use super::FencePolicy;
+use super::model::{ClusterMember, NodeConfig, Security};
 use super::reader::Reader;
 use std::path::Path;
 

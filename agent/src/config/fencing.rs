@@ -1,8 +1,8 @@
 //! `[fencing]`: what fences this node if its agent does not, and the devices with which this node can turn others off.
 
-use super::model::{FenceDevice, FenceMethod, FencePolicy, Fencing, HttpCall};
 use super::nearest;
 use super::reader::{Reader, scalar};
+use super::{FenceDevice, FenceMethod, FencePolicy, Fencing, HttpCall, is_secret};
 use ::config::{Value, ValueKind};
 use agent_core::units::Unit;
 use std::collections::BTreeMap;
@@ -296,15 +296,6 @@ pub(super) fn shown(devices: &[FenceDevice]) -> toml::Value {
         toml::Value::Table(entry)
     });
     toml::Value::Array(entries.collect())
-}
-
-/// Whether an option or header of that name is likely to be a secret.
-#[must_use]
-pub fn is_secret(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    ["pass", "secret", "token", "key", "auth", "cookie", "community"]
-        .iter()
-        .any(|word| name.contains(word))
 }
 
 #[cfg(test)]

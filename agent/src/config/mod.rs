@@ -13,7 +13,6 @@ mod dump;
 mod fencing;
 mod keys;
 mod model;
-mod nearest;
 mod neighbours;
 mod pooler;
 mod problem;
@@ -26,14 +25,13 @@ mod odd_text_tests;
 #[cfg(test)]
 mod tests;
 
-pub use ca_file::load_ca_file;
+pub use agent_fencing::{FenceDevice, FenceMethod, FencePolicy, HttpCall, is_secret, load_ca_file};
+pub use agent_ports::host_port::HostPort;
+pub use agent_ports::nearest::nearest;
 pub use derived::with_changes;
-pub use fencing::is_secret;
 pub use model::{
-    Cluster, ClusterMember, FenceDevice, FenceMethod, FencePolicy, Fencing, HostPort, HttpCall, Listener,
-    Log, LogFormat, Node, NodeConfig, Postgres, Security,
+    Cluster, ClusterMember, Fencing, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security,
 };
-pub use nearest::nearest;
 pub use neighbours::Hook;
 pub use problem::{ConfigError, Problem};
 pub use reference::reference;

@@ -2,12 +2,12 @@
 
 use crate::neighbours::Addresses;
 use agent_core::cluster::{OtherSite, Settings};
+use agent_fencing::{FenceDevice, FencePolicy};
+use agent_ports::host_port::HostPort;
 use repository::RepositoryConfig;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 use trust::Pki;
 
 /// One node's configuration. Whoever holds one holds a valid one.
@@ -152,87 +152,6 @@ pub struct Fencing {
     pub devices: Vec<FenceDevice>,
 }
 
-/// Whether a way to fence that not every machine has is used.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FencePolicy {
-    Off,
-    /// Where the machine permits it.
-    Automatic,
-    /// Without it the agent does not start, or its node is not promoted.
-    Required,
-}
-
-impl FencePolicy {
-    /// Every policy.
-    pub const ALL: [FencePolicy; 3] = [FencePolicy::Off, FencePolicy::Automatic, FencePolicy::Required];
-
-    /// The policy's name in the file.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            FencePolicy::Off => "off",
-            FencePolicy::Automatic => "automatic",
-            FencePolicy::Required => "required",
-        }
-    }
-}
-
-/// Something that can turn one node's machine off.
-#[derive(Clone, PartialEq, Eq)]
-pub struct FenceDevice {
-    /// The name of the node that it turns off.
-    pub node: String,
-    /// How long to wait before it is used: of two nodes that would turn each other off, the one whose device has the
-    /// delay loses.
-    pub delay: Duration,
-    pub method: FenceMethod,
-}
-
-/// How a device is driven.
-#[derive(Clone, PartialEq, Eq)]
-pub enum FenceMethod {
-    /// A program that speaks the protocol of the ClusterLabs fence agents.
-    Agent {
-        program: PathBuf,
-        options: BTreeMap<String, String>,
-    },
-    /// A program of the operator's own.
-    Command {
-        program: PathBuf,
-        arguments: Vec<String>,
-    },
-    Http(Box<HttpCall>),
-}
-
-/// A device that is driven by HTTP.
-#[derive(Clone, PartialEq, Eq)]
-pub struct HttpCall {
-    pub method: String,
-    pub url: String,
-    /// The status that says that the order was taken.
-    pub expect: u16,
-    pub status_url: String,
-    /// The status that says that the machine is off, if the text below is there, too.
-    pub status_expect: u16,
-    pub status_contains: Option<String>,
-    /// The only CAs that are trusted for HTTPS; `None` means the operating system's.
-    pub ca_file: Option<PathBuf>,
-    pub headers: BTreeMap<String, String>,
-}
-
-impl fmt::Debug for FenceDevice {
-    /// Options and headers hold secrets, and stay out of logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match &self.method {
-            FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
-                program.display().to_string()
-            }
-            FenceMethod::Http(call) => agent_core::redact::text(&call.url),
-        };
-        write!(f, "FenceDevice({} by {what})", self.node)
-    }
-}
-
 /// What the agent writes about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Log {
@@ -248,55 +167,10 @@ pub enum LogFormat {
     Json,
 }
 
-/// `host:port`, the host being a name, an IPv4 address, or an IPv6 address in brackets.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct HostPort {
-    /// Without brackets.
-    pub host: String,
-    /// 1 to 65535.
-    pub port: u16,
-}
-
 impl NodeConfig {
     /// Whether this node has no PostgreSQL and only votes.
     #[must_use]
     pub fn is_witness(&self) -> bool {
         self.postgres.is_none()
-    }
-}
-
-impl HostPort {
-    /// Reads `host:port`; `None` if it is of another form.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<HostPort> {
-        let (host, port) = text.rsplit_once(':')?;
-        let host = match host.strip_prefix('[') {
-            Some(rest) => {
-                let host = rest.strip_suffix(']')?;
-                host.parse::<std::net::Ipv6Addr>().ok()?;
-                host
-            }
-            None if host.contains(':') => return None,
-            None => host,
-        };
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':');
-        if host.is_empty() || host.len() > 253 || !host.chars().all(plain) {
-            return None;
-        }
-        let port: u16 = port.parse().ok()?;
-        (port > 0).then(|| HostPort {
-            host: host.to_owned(),
-            port,
-        })
-    }
-}
-
-impl fmt::Display for HostPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
     }
 }

@@ -4,8 +4,6 @@ use super::node::Node;
 use super::peers::{Peers, envelope, within};
 use super::retry_log::warn_if;
 use super::supervision::{Released, release};
-use crate::ports::{Consensus, ProposeError};
-use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
 use agent_core::decide::cluster::{
     ClusterAction, CoordinatorMemory, CoordinatorView, FRESH, HOLDER_IS_WELL, Round, decide, is_heard_of,
@@ -14,6 +12,8 @@ use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
 use agent_core::pg::{Lsn, Position, TimelineId};
 use agent_core::reason::Reason;
 use agent_core::view::FenceReceipt;
+use agent_ports::wall_time::stamp as wall;
+use agent_ports::{Consensus, ProposeError};
 use proto::supervision::{BoundRequest, ReleaseRequest, release_reply};
 use std::borrow::Cow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

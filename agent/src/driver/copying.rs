@@ -2,12 +2,12 @@
 
 use super::node::{Errand, Node};
 use super::perform::{PerformError, errand, note, server_of};
-use crate::postgres::PgError;
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::{BackupSight, Rung};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
+use agent_postgres::PgError;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,11 +3,11 @@
 
 use super::node::{Node, ServerSide};
 use super::perform::{PROPOSAL, shut_down};
-use crate::postgres::{Instance, StopMode};
-use crate::wall_time::stamp as wall;
 use agent_core::cluster::{ClusterState, Command, Switchover, SwitchoverPhase, choose_target};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::Server;
+use agent_ports::wall_time::stamp as wall;
+use agent_postgres::{Instance, StopMode};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

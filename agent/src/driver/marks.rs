@@ -1,9 +1,9 @@
 //! What the driver must know of the data directory after a restart: on whose line the data is, and whether a rewind was
 //! left half done. Kept in the agent's state directory, beside the data and not in it, so that no copy inherits it.
 
-use crate::durable;
-use crate::sealed::{self, Sealed};
 use agent_core::ids::Epoch;
+use agent_ports::durable;
+use agent_ports::sealed::{self, Sealed};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;

@@ -5,7 +5,6 @@ use super::copying;
 use super::node::{Errand, Node, ServerSide};
 use super::perform::{errand, restore_agent_lines};
 use super::retry_log::warn_if;
-use crate::fencing::Fenced;
 use crate::neighbours::Moment;
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::{
@@ -14,6 +13,7 @@ use agent_core::decide::node::{
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::MonoTime;
 use agent_core::view::{FenceReceipt, PgObservation, Server, Upstream};
+use agent_fencing::Fenced;
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,11 +4,11 @@
 use super::node::Node;
 use super::peers::{Peers, envelope, within};
 use super::reinit::{Request, check_volumes};
-use crate::ports::ServerHere;
-use crate::postgres::Instance;
 use agent_core::cluster::{OtherSite, Procedure, ServerSettings};
 use agent_core::handover::RemoteServer;
 use agent_core::ids::NodeId;
+use agent_ports::ServerHere;
+use agent_postgres::Instance;
 use futures::future::{BoxFuture, join_all};
 use proto::supervision::{ProbeSiteRequest, TrySettingsReply, TrySettingsRequest};
 use std::sync::Arc;

@@ -3,10 +3,10 @@
 
 use super::node::Node;
 use super::retry_log::Failures;
-use crate::postgres::Credentials;
 use crate::server_config::credentials;
 use agent_core::decide::node::{Effect, NodeView};
 use agent_core::view::Server;
+use agent_postgres::Credentials;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

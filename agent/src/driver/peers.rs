@@ -1,9 +1,9 @@
 //! Calls to the other agents, each with a deadline.
 
-use crate::links::Connector;
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
 use agent_core::units::Span;
+use agent_ports::links::Connector;
 use proto::supervision::Envelope;
 use proto::supervision::supervision_client::SupervisionClient;
 use std::collections::BTreeMap;

@@ -4,11 +4,11 @@ use super::node::{Errand, Node, ServerSide, server_conf};
 use super::perform::{PerformError, errand, note, server_of, tell};
 use super::restoring;
 use crate::neighbours::Moment;
-use crate::postgres::PgError;
-use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::decide::node::{Conf, Grant};
 use agent_core::ids::Epoch;
+use agent_ports::wall_time::stamp as wall;
+use agent_postgres::PgError;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub(super) async fn promote(
     match promoting.await {
         Ok((position, configured)) => {
             tracing::info!(epoch = %grant.epoch(), %position, "promoted");
-            crate::failpoint::reach("promotion-completed");
+            agent_ports::failpoint::reach("promotion-completed");
             node.desk().memory.copy_ordered = false;
             match configured {
                 Ok(_) => hands.conf = Some(conf),

@@ -4,10 +4,10 @@
 
 use super::node::{Node, ServerSide};
 use super::perform::{PerformError, note, stop};
-use crate::postgres::{Instance, PgError};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
+use agent_postgres::{Instance, PgError};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,13 +5,13 @@
 
 use super::node::{Node, on_disk};
 use super::perform::{PerformError, note, server_of};
-use crate::durable;
-use crate::ports::{OpenOrder, Restores};
-use crate::postgres::{PgError, Recovery, StopMode};
-use crate::sealed::{self, Sealed};
 use agent_core::cluster::{Command, RestoreAct, RestorePhase, RestoreTarget};
 use agent_core::decide::node::RestoredData;
 use agent_core::ids::RequestId;
+use agent_ports::durable;
+use agent_ports::sealed::{self, Sealed};
+use agent_ports::{OpenOrder, Restores};
+use agent_postgres::{PgError, Recovery, StopMode};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
@@ -178,7 +178,7 @@ pub(super) async fn restore(
         let command = Command::Restore {
             request: None,
             act: Box::new(act),
-            at: crate::wall_time::stamp(),
+            at: agent_ports::wall_time::stamp(),
         };
         // It is for people; the next attempt tells again.
         if let Err(error) = node.consensus.propose(command, Duration::from_secs(5)).await {

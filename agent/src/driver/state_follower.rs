@@ -24,7 +24,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut states = node.consensus.watch();
     let mut leases = node.lease.watch();
-    let mut names = crate::names::Names::default().watch();
+    let mut names = agent_ports::names::Names::default().watch();
     let mut allowing = Beside::default();
     let mut settling = Beside::default();
     loop {

@@ -4,13 +4,13 @@
 use super::coordinator::Coordinator;
 use super::node::Node;
 use super::peers::{Peers, envelope, within};
-use crate::fencing::stonith::{Off, Power};
-use crate::ports::{DeviceTest, FenceDevices, ProposeError};
-use crate::wall_time::stamp as wall;
 use agent_core::cluster::{ClusterState, Command, StonithMode, StonithProof};
 use agent_core::decide::cluster::StonithProgress;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
+use agent_fencing::stonith::{Off, Power};
+use agent_ports::wall_time::stamp as wall;
+use agent_ports::{DeviceTest, FenceDevices, ProposeError};
 use futures::future::BoxFuture;
 use proto::supervision::{FenceReply, FenceRequest};
 use std::sync::Arc;

@@ -6,14 +6,14 @@
 use super::node::{Node, ServerSide};
 use super::perform::{server_of, tell};
 use crate::neighbours::PauseError;
-use crate::postgres::PgError;
-use crate::wall_time::stamp as wall;
 use agent_core::cluster::{Command, Switchover};
 use agent_core::decide::cluster::switchover_checks;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::Lsn;
 use agent_core::units::{Size, Span};
 use agent_core::view::{Preparation, Server};
+use agent_ports::wall_time::stamp as wall;
+use agent_postgres::PgError;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,9 @@
 //! Archives and removes WAL when the server cannot: on a full volume, and on a former primary.
 
 use super::node::{Node, ServerSide};
-use crate::postgres::{Backlog, PgError};
 use agent_core::pg::{ControlFile, Lsn};
 use agent_core::view::Server;
+use agent_postgres::{Backlog, PgError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -28,7 +28,7 @@ pub fn start(node: &Arc<Node>, stop: watch::Receiver<bool>) -> std::io::Result<(
     std::thread::Builder::new()
         .name("watchman".to_owned())
         .spawn(move || {
-            crate::hardening::run_this_thread_first();
+            agent_ports::hardening::run_this_thread_first();
             while !*stop.borrow() {
                 if let Some(server) = &node.server {
                     watch_once(&node, server, &probing);

@@ -1,8 +1,8 @@
 //! What the guard has been told of this node's lease, and what it has confirmed.
 
-use crate::fencing::guard::{self, Frame, Guard};
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
+use agent_fencing::guard::{self, Frame, Guard};
 use socket2::Socket;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! What a voter must not forget: its pledge, and how long its promises may be. One small file, written whole.
 
-use crate::durable;
 use agent_core::ids::Epoch;
+use agent_ports::durable;
 use crc32c::crc32c;
 use std::fs::File;
 use std::io::{self, Read};

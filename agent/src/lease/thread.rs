@@ -5,7 +5,7 @@ use super::guarded::Guarded;
 use super::pledge::{PledgeError, PledgeFile};
 use super::shared::{Fences, Lease, Shared};
 use super::wire::{Datagram, LENGTH};
-use crate::names::Names;
+use agent_ports::names::Names;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;
 use socket2::Socket;
@@ -76,7 +76,7 @@ fn start_by(
 }
 
 fn run(shared: &Arc<Shared>) {
-    crate::hardening::run_this_thread_first();
+    agent_ports::hardening::run_this_thread_first();
     let mut buffer = [0; LENGTH + 1];
     loop {
         shared.turns.fetch_add(1, Ordering::Relaxed);

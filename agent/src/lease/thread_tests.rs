@@ -1,9 +1,9 @@
 //! Leases of one process, over real sockets and a resolver that does what the test says.
 
 use super::*;
-use crate::ports::LookUp;
 use agent_core::cluster::{ClusterState, Command, Member, MemberKind, Secrets};
 use agent_core::ids::{Epoch, NodeId};
+use agent_ports::LookUp;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Instant;

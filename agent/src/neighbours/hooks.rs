@@ -4,11 +4,11 @@
 //! program that moves an address must not do so for a primary that is none by now.
 
 use crate::config::Hook;
-use crate::ports::Consensus;
-use crate::wall_time::stamp;
 use agent_core::cluster::Command;
 use agent_core::ids::Epoch;
 use agent_core::redact;
+use agent_ports::Consensus;
+use agent_ports::wall_time::stamp;
 use serde_json::json;
 use std::process::Stdio;
 use std::sync::Arc;

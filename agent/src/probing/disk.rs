@@ -2,8 +2,8 @@
 
 use super::volume::{Room, Volume};
 use super::{DiskDesk, Shared, lock};
-use crate::postgres::Instance;
 use agent_core::vitals::Disk;
+use agent_postgres::Instance;
 use std::fs::{File, OpenOptions};
 use std::io::Error;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};

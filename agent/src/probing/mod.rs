@@ -19,9 +19,9 @@ mod server;
 mod stopwatch;
 mod volume;
 
-use crate::postgres::Instance;
 use agent_core::pg::Position;
 use agent_core::vitals::{CRASH_WINDOW_MS, Connections, Disk, Vitals};
+use agent_postgres::Instance;
 use incidents::Incidents;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -2,7 +2,7 @@
 
 use super::stopwatch::Stopwatch;
 use super::{Shared, lock};
-use crate::postgres::{Beat, CommitPulse, Instance, KeptPulse, NO_TIMEOUT};
+use agent_postgres::{Beat, CommitPulse, Instance, KeptPulse, NO_TIMEOUT};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -54,7 +54,7 @@ where
         .enable_all()
         .build()?;
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        crate::hardening::raise_thread_priority();
+        agent_ports::hardening::raise_thread_priority();
         runtime.block_on(work(&shared));
     })?;
     Ok(())

@@ -5,9 +5,9 @@ use super::executor::{Job, LOST_ITS_SLOT};
 use super::link::{self, Begins, Link};
 use super::primary::{Primary, new_cluster};
 use super::schema::{self, Database};
-use crate::postgres::{Progress, Successor};
 use agent_core::cluster::UpgradeOrder;
 use agent_core::pg::Lsn;
+use agent_postgres::{Progress, Successor};
 
 impl Job<'_> {
     /// The new cluster's agent on this node has the data, or gets them now.
@@ -36,7 +36,7 @@ impl Job<'_> {
     }
 
     async fn make_a_copy(&self, successor: &Successor) -> Result<(), String> {
-        let told = |error: crate::postgres::PgError| error.to_string();
+        let told = |error: agent_postgres::PgError| error.to_string();
         self.server.begin_successor(successor).await.map_err(told)?;
         self.server.check_successor(successor).await.map_err(told)?;
         self.note("copying the data files", false, None).await;

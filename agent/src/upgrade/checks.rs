@@ -1,10 +1,10 @@
 //! What stands in the way of an upgrade, asked of a server that goes on serving. Nothing is changed.
 
 use super::{programs_of, room, wal_marker};
-use crate::ports::{SchemaServer, SqlRole, SqlSession};
-use crate::postgres::Instance;
 use agent_core::cluster::{ClusterState, Transfer, UPGRADE_LEVEL};
 use agent_core::view::ClusterView;
+use agent_ports::{SchemaServer, SqlRole, SqlSession};
+use agent_postgres::Instance;
 use proto::upgrade::Check as Found;
 use std::path::Path;
 
@@ -320,7 +320,7 @@ async fn versions(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
         found.push(format!(
             "the cluster runs version {own}, and version {to} is not newer"
         ));
-    } else if !crate::postgres::SUPPORTED.contains(&to) {
+    } else if !agent_postgres::SUPPORTED.contains(&to) {
         found.push(format!("this agent does not support PostgreSQL {to}"));
     } else if let Err(why) = programs_of(bin_dir, to).await {
         found.push(why);

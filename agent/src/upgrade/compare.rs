@@ -7,7 +7,7 @@ use super::Upgrades;
 use super::primary::{Primary, asked};
 use super::schema::{self, Database};
 use super::turnover::{self, Mark};
-use crate::postgres::Session;
+use agent_postgres::Session;
 use proto::upgrade::CompareReply;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -141,7 +141,7 @@ async fn table(
 
 /// By the primary key where there is one, so that a row that changes stays in its bucket.
 async fn question(session: &Session, table: &str) -> Result<String, String> {
-    let literal = crate::postgres::sql_literal(table);
+    let literal = agent_postgres::sql_literal(table);
     let key = format!(
         "SELECT string_agg(format('t.%I::text', a.attname), ', ' ORDER BY a.attnum) FROM pg_index i \
          JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey) \

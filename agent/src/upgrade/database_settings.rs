@@ -4,7 +4,7 @@
 //! time during an upgrade.
 
 use super::primary::asked;
-use crate::postgres::Session;
+use agent_postgres::Session;
 use std::collections::BTreeMap;
 
 /// For each setting of the current database: the statement that removes it, and the statement that sets it. The elements

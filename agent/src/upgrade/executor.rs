@@ -6,10 +6,10 @@ use super::primary::{Primary, asked, connect, new_cluster};
 use super::schema::{self, Database, Programs};
 use super::service::tell_new_side;
 use super::{Upgrades, programs_of, room, takedown, turnover};
-use crate::ports::{ProposeError, SchemaServer, SqlRole};
-use crate::postgres::{Instance, role_for_upgrades};
 use agent_core::cluster::{ClusterState, Upgrade, UpgradeAct, UpgradeOrder, UpgradePhase};
 use agent_core::ids::Epoch;
+use agent_ports::{ProposeError, SchemaServer, SqlRole};
+use agent_postgres::{Instance, role_for_upgrades};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -189,7 +189,7 @@ impl Job<'_> {
         self.reach(UpgradePhase::Copying).await
     }
 
-    pub(super) async fn own_session(&self) -> Result<Box<dyn crate::ports::SqlSession>, String> {
+    pub(super) async fn own_session(&self) -> Result<Box<dyn agent_ports::SqlSession>, String> {
         let session = self.server.open("postgres", SqlRole::Agent, &[]).await;
         session.map_err(|error| error.message)
     }

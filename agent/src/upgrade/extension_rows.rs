@@ -8,7 +8,7 @@
 use super::link::text;
 use super::primary::asked;
 use super::schema::OWN_SCHEMA;
-use crate::postgres::{Session, quote_name, sql_literal};
+use agent_postgres::{Session, quote_name, sql_literal};
 use std::collections::BTreeMap;
 
 const DOING: &str = "read extension tables";

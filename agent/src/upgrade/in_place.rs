@@ -5,9 +5,9 @@
 use super::executor::Job;
 use super::primary::new_cluster;
 use super::programs_of;
-use crate::postgres::{Progress, Successor};
-use crate::wall_time::stamp;
 use agent_core::cluster::{Transfer, UpgradeOrder, UpgradePhase};
+use agent_ports::wall_time::stamp;
+use agent_postgres::{Progress, Successor};
 use std::time::Duration;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -168,7 +168,7 @@ impl Job<'_> {
                 )
             })?;
         }
-        let noted = crate::durable::replace(&successor.state_dir.join(DONE), b"");
+        let noted = agent_ports::durable::replace(&successor.state_dir.join(DONE), b"");
         noted.map(|()| true).map_err(|error| error.to_string())
     }
 }

@@ -4,8 +4,8 @@ use super::continuity::{self, Commits};
 use super::node_file::KEEPS_SLOTS;
 use super::primary::{Primary, asked};
 use super::schema::{Database, OWN_SCHEMA};
-use crate::postgres::{Session, UPGRADE_SLOTS, sql_literal};
 use agent_core::pg::Lsn;
+use agent_postgres::{Session, UPGRADE_SLOTS, sql_literal};
 use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(30);

@@ -54,14 +54,14 @@ mod wal_marker;
 pub use node_file::NodeFile;
 pub use service::UpgradeService;
 
-use crate::links::Connector;
 use crate::neighbours::Poolers;
-use crate::ports::{Consensus, ProposeError};
-use crate::postgres::{Instance, find_programs};
-use crate::wall_time::stamp;
 use agent_core::cluster::{Command, UpgradeAct};
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::ClusterView;
+use agent_ports::links::Connector;
+use agent_ports::wall_time::stamp;
+use agent_ports::{Consensus, ProposeError};
+use agent_postgres::{Instance, find_programs};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

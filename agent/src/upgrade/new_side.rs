@@ -5,10 +5,10 @@
 
 use super::node_file::new_name;
 use super::{Upgrades, takedown};
-use crate::durable;
-use crate::ports::SqlSession;
-use crate::postgres::{Session, Successor, TreeKiller, find_programs, role_for_upgrades, wal_elsewhere};
 use agent_core::cluster::{ClusterState, Transfer, Upgrade, UpgradeAct, UpgradePhase};
+use agent_ports::SqlSession;
+use agent_ports::durable;
+use agent_postgres::{Session, Successor, TreeKiller, find_programs, role_for_upgrades, wal_elsewhere};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

@@ -1,8 +1,8 @@
 //! The configuration of this node's agent in the new cluster: that of the old one, with other places, ports and programs.
 
 use crate::config::{self, HostPort, NodeConfig, Postgres};
-use crate::postgres::noted_wal_place;
 use agent_core::cluster::{ClusterState, SETTING_KEYS, StonithMode, Upgrade};
+use agent_postgres::noted_wal_place;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};

@@ -9,7 +9,7 @@
 use super::link::text;
 use super::primary::asked;
 use super::turnover::{CATCH_UP, Pair};
-use crate::postgres::{Session, UPGRADE_SLOTS, sql_literal};
+use agent_postgres::{Session, UPGRADE_SLOTS, sql_literal};
 use std::time::Duration;
 use tokio::time::Instant;
 

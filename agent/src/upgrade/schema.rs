@@ -3,8 +3,8 @@
 use super::link::text;
 use super::primary::{Primary, asked};
 use super::wal_marker;
-use crate::postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal, while_program_works};
 use agent_core::units::Span;
+use agent_postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal, while_program_works};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;

@@ -4,14 +4,14 @@ use super::node_file::{further, new_name};
 use super::note::redacted;
 use super::primary::Primary;
 use super::{PROPOSE_WITHIN, Upgrades, checks, compare, new_side};
-use crate::ports::ProposeError;
-use crate::refusal::{refuse, request_id};
-use crate::wall_time::stamp;
 use agent_core::cluster::{
     Admission, ClusterState, Command, FEATURE_LEVEL, Rejected, Transfer, UPGRADE_LEVEL, Upgrade, UpgradeAct,
     UpgradeOrder,
 };
 use agent_core::ids::RequestId;
+use agent_ports::ProposeError;
+use agent_ports::refusal::{refuse, request_id};
+use agent_ports::wall_time::stamp;
 use proto::upgrade as wire;
 use proto::upgrade::clients_client::ClientsClient;
 use proto::upgrade::clients_server::{Clients, ClientsServer};
@@ -116,7 +116,7 @@ impl UpgradeService {
 #[tonic::async_trait]
 impl Wire for UpgradeService {
     async fn plan(&self, request: Request<wire::PlanRequest>) -> Result<Response<wire::PlanReply>, Status> {
-        let is_admin = crate::links::Visitor::is_admin(&request);
+        let is_admin = agent_ports::links::Visitor::is_admin(&request);
         let wire::PlanRequest {
             to,
             bin_dir,

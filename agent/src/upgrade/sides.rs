@@ -4,9 +4,9 @@ use super::executor::Job;
 use super::primary::{connect, new_cluster};
 use super::service::tell_new_side;
 use super::turnover::{self, Ready};
-use crate::postgres::Session;
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
 use agent_core::units::Span;
+use agent_postgres::Session;
 use futures::future::OptionFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl Job<'_> {
                 tokio::time::sleep(POLL).await;
             }
             tracing::info!(after = %Span(begun.elapsed()), "all client sessions have ended");
-            crate::failpoint::reach("cutover-clients-closed");
+            agent_ports::failpoint::reach("cutover-clients-closed");
             turnover::turn_over(&ready.pairs).await
         };
         self.settle(begun, turn, work, UpgradePhase::Switched, UpgradePhase::Following)
@@ -56,7 +56,7 @@ impl Job<'_> {
             .as_ref()
             .filter(|it| it.phase == UpgradePhase::Switched)
         {
-            crate::failpoint::reach("cutover-recorded");
+            agent_ports::failpoint::reach("cutover-recorded");
             tell_new_side(&line, &new, upgrade.new_side()).await?;
             self.release_poolers(upgrade);
             self.tell_pause(begun, &ready.remarks()).await;

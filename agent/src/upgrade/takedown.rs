@@ -3,8 +3,8 @@
 use super::link;
 use super::primary::Primary;
 use super::schema::{Database, OWN_SCHEMA};
-use crate::ports::SqlSession;
-use crate::postgres::{Session, UPGRADE_ROLE};
+use agent_ports::SqlSession;
+use agent_postgres::{Session, UPGRADE_ROLE};
 use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(30);

@@ -11,7 +11,7 @@ use super::schema::Database;
 use super::slot_copies;
 use super::wal_marker;
 use crate::config::HostPort;
-use crate::postgres::{Session, sql_literal};
+use agent_postgres::{Session, sql_literal};
 use futures::future::try_join_all;
 use std::time::Duration;
 

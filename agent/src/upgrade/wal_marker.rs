@@ -3,8 +3,8 @@
 
 use super::link::{NAME, slot_name, subscription, text};
 use super::schema::Database;
-use crate::postgres::Session;
 use agent_core::pg::Lsn;
+use agent_postgres::Session;
 
 /// The feature level from which every agent can continue an upgrade that uses WAL markers.
 pub(super) const LEVEL: u64 = 3;

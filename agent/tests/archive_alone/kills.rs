@@ -4,7 +4,7 @@
 //! The test is the server's archiver; it goes by the answers alone. PGCTL_KILL_ROUNDS, PGCTL_KILL_SEED.
 
 use crate::server::{OnlyWal, PATIENCE, Place, SYSTEM, content, name, quick_folder};
-use agent::archive::Sight;
+use agent_archive::Sight;
 use agent_core::pg::TimelineId;
 use repository::{Line, Repository, inventory, verify};
 use std::fs;

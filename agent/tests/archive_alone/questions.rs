@@ -1,7 +1,7 @@
 //! What the archive may remember between two questions, and what not.
 
 use crate::server::{MIB, OnlyWal, PATIENCE, Place, SYSTEM, content, name, quick_folder};
-use agent::archive::Sight;
+use agent_archive::Sight;
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
 use repository::{Line, Repository, RepositoryConfig, S3, Source, WalFileContent};
 use std::net::{Ipv4Addr, TcpListener};

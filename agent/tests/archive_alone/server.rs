@@ -1,8 +1,8 @@
 //! A server of which only `pg_wal` is there, and who asks for it.
 
-use agent::archive::{Archive, ArchiveConfig, Sight};
-use agent::ports::{ArchiveStream, BackupSource, SourceFacts};
+use agent_archive::{Archive, ArchiveConfig, Sight};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
+use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
 use futures::future::BoxFuture;
 use repository::{RepositoryConfig, Segment, WalName};
 use std::fs;

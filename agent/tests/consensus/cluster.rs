@@ -1,11 +1,11 @@
 //! Three real nodes over loopback: founding, losing leaders, restarting, and never losing what was acknowledged.
 
 use crate::support::*;
-use agent::consensus::{ConsensusHandle, RaftHealth};
-use agent::ports::{Consensus, ProposeError};
+use agent_consensus::{ConsensusHandle, RaftHealth};
 use agent_core::cluster::{Applied, Command, Settings};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::time::WallTime;
+use agent_ports::{Consensus, ProposeError};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ fn homes<const N: usize>() -> [Home; N] {
     std::array::from_fn(|number| Home::new(&format!("n{}", number + 1)))
 }
 
-fn listed(homes: &[Home]) -> Vec<agent::consensus::InitialMember> {
+fn listed(homes: &[Home]) -> Vec<agent_consensus::InitialMember> {
     homes.iter().map(Home::listed).collect()
 }
 
@@ -125,7 +125,7 @@ async fn a_founder_killed_in_the_middle_completes_the_same_cluster_when_it_is_ba
         let second = homes[1].start(&members);
         let third = homes[2].start(&members);
         let first = homes[0].start(&members);
-        let begun = homes[0].state_dir().join(agent::consensus::IDENTITY_FILE);
+        let begun = homes[0].state_dir().join(agent_consensus::IDENTITY_FILE);
         eventually("the founder's identity", || begun.exists().then_some(())).await;
         tokio::time::sleep(Duration::from_millis(delay)).await;
         third.kill().await;

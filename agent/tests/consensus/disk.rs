@@ -1,8 +1,8 @@
 //! Nodes whose disks are slow or fail.
 
 use crate::support::*;
-use agent::consensus::{ConsensusHandle, InitialMember, RaftHealth};
-use agent::ports::Consensus;
+use agent_consensus::{ConsensusHandle, InitialMember, RaftHealth};
+use agent_ports::Consensus;
 use std::time::Duration;
 
 struct Cluster {

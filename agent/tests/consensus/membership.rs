@@ -1,10 +1,10 @@
 //! Nodes that come and go: let in, refused, wiped, removed.
 
 use crate::support::*;
-use agent::consensus::{ConsensusHandle, InitialMember};
-use agent::ports::{Consensus, ProposeError};
+use agent_consensus::{ConsensusHandle, InitialMember};
 use agent_core::cluster::{Member, Rejected};
 use agent_core::ids::{NodeId, RequestId};
+use agent_ports::{Consensus, ProposeError};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -310,12 +310,7 @@ async fn nodes_with_different_member_lists_do_not_found_and_each_list_is_shown()
     assert!(!first.has_started() && !second.has_started());
     first.kill().await;
     second.kill().await;
-    assert!(
-        !homes[0]
-            .state_dir()
-            .join(agent::consensus::IDENTITY_FILE)
-            .exists()
-    );
+    assert!(!homes[0].state_dir().join(agent_consensus::IDENTITY_FILE).exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
 //! Rubbish on the peer port, from a dialogue that begins as it should: what a broken agent or a broken network sends.
 
 use crate::support::*;
-use agent::ports::Consensus;
+use agent_ports::Consensus;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;

@@ -1,7 +1,7 @@
 //! What does not belong on the peer port: messages for others, and noise.
 
 use crate::support::*;
-use agent::ports::Consensus;
+use agent_ports::Consensus;
 use proto::peer;
 use proto::peer::peer_client::PeerClient;
 use std::io::{Read, Write};

@@ -1,12 +1,12 @@
 //! Agents' consensus on loopback, several in one process: each with its own state directory, port and gRPC server.
 
-use agent::consensus::store::{AppendFile, Directory, OpenError, StateDir};
-use agent::consensus::{
+use agent_consensus::store::{AppendFile, Directory, OpenError, StateDir};
+use agent_consensus::{
     ConsensusHandle, ConsensusRoom, InitialMember, RaftTiming, StartConfig, StartError, peer_server,
 };
-use agent::ports::Consensus;
 use agent_core::cluster::{Applied, Command, Member, MemberKind, Settings};
 use agent_core::time::WallTime;
+use agent_ports::Consensus;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;

@@ -1,10 +1,10 @@
 //! Agents of two feature levels: who is too old for a cluster says so, and is not let in.
 
 use crate::support::*;
-use agent::consensus::ConsensusRoom;
-use agent::consensus::store::OpenError;
-use agent::ports::Consensus;
+use agent_consensus::ConsensusRoom;
+use agent_consensus::store::OpenError;
 use agent_core::cluster::{Command, FEATURE_LEVEL};
+use agent_ports::Consensus;
 use proto::peer;
 use proto::peer::peer_client::PeerClient;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! A simulated node's disk: it survives crashes, may be slow, and may tear the last write.
 
 use super::random::Random;
-use agent::consensus::store::{AppendFile, Directory, LOG_FILE};
+use agent_consensus::store::{AppendFile, Directory, LOG_FILE};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};

@@ -2,7 +2,7 @@
 
 use super::random::Random;
 use super::runtime::{SimRaft, SimTypes};
-use agent::consensus::types::{RaftNode, Snapshot, Vote};
+use agent_consensus::types::{RaftNode, Snapshot, Vote};
 use futures::future::{Either, select};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption};

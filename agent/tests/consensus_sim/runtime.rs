@@ -2,7 +2,7 @@
 //! node, so that a crash of the node ends them all.
 
 use super::watch::SimWatch;
-use agent::consensus::types::{Answer, Entry, LeaderId, Payload, Proposal, RaftNode, RaftTypes, Vote};
+use agent_consensus::types::{Answer, Entry, LeaderId, Payload, Proposal, RaftNode, RaftTypes, Vote};
 use openraft::RaftTypeConfig;
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::rt::{AsyncRuntime, OptionalSend};
@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 type Seeded = DeterministicRng<<RaftTypes as RaftTypeConfig>::AsyncRuntime>;
 
 /// What [`RaftTypes`] is, in simulated time.
-pub type SimRaft = openraft::Raft<SimTypes, agent::consensus::StateMachine>;
+pub type SimRaft = openraft::Raft<SimTypes, agent_consensus::StateMachine>;
 
 openraft::declare_raft_types!(
     pub SimTypes:

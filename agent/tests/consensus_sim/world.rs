@@ -4,9 +4,9 @@ use super::disk::SimDisk;
 use super::network::{SimLink, SimNetwork};
 use super::random::Random;
 use super::runtime::{SimRaft, SimRuntime, SimTypes, Tasks, seeded};
-use agent::consensus::store::LogStore;
-use agent::consensus::types::{LeaderId, Proposal, RaftNode};
-use agent::consensus::{RaftTiming, StateMachine, StateView};
+use agent_consensus::store::LogStore;
+use agent_consensus::types::{LeaderId, Proposal, RaftNode};
+use agent_consensus::{RaftTiming, StateMachine, StateView};
 use agent_core::cluster::{ClusterState, Command};
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
@@ -376,6 +376,6 @@ impl World {
 
 /// The types of the simulation are those of the agent, but for the runtime.
 const _: fn() = || {
-    fn of_this_house<C: agent::consensus::types::HouseTypes>() {}
+    fn of_this_house<C: agent_consensus::types::HouseTypes>() {}
     of_this_house::<SimTypes>();
 };

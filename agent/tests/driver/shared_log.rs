@@ -1,8 +1,8 @@
 //! A consensus that always agrees: one state that all nodes share.
 
-use agent::ports::{Consensus, ProposeError};
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
+use agent_ports::{Consensus, ProposeError};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;

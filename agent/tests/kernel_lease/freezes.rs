@@ -3,9 +3,9 @@
 use crate::network::{Client, echo, from_now, gate, in_own_network, place, wait_until};
 use crate::renewer::Renewer;
 use crate::{assert_open, assert_shut, refusal};
-use agent::fencing::kernel_lease::{Gate, GateState, KernelLeaseError};
 use agent::lease::clock;
 use agent_core::time::ClockReading;
+use agent_fencing::kernel_lease::{Gate, GateState, KernelLeaseError};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

@@ -6,8 +6,8 @@ mod network;
 mod renewer;
 mod setting_up;
 
-use agent::fencing::kernel_lease::{Gate, GateState, KernelLeaseError};
 use agent::lease::clock;
+use agent_fencing::kernel_lease::{Gate, GateState, KernelLeaseError};
 use network::{Client, PATIENCE, echo, from_now, gate, in_own_network, place};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -146,7 +146,7 @@ fn servers_on_one_host_do_not_disturb_each_other() {
         let other_port = echo("127.0.0.1:0");
         let gate_of = |address, dir: &str| {
             Gate::attach(
-                agent::fencing::kernel_lease::Place::new(address, dir.as_ref()),
+                agent_fencing::kernel_lease::Place::new(address, dir.as_ref()),
                 Box::new(clock::read),
             )
             .expect("a table of its own")

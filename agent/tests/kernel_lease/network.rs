@@ -1,8 +1,8 @@
 //! A network namespace for each test, with a server in it that answers each line, and clients.
 
-use agent::fencing::kernel_lease::{Gate, Place};
 use agent::lease::clock;
 use agent_core::time::ClockReading;
+use agent_fencing::kernel_lease::{Gate, Place};
 use nix::sched::{CloneFlags, unshare};
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

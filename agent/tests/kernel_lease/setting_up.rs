@@ -3,10 +3,10 @@
 use crate::network::{Client, echo, from_now, gate, in_own_network, place};
 use crate::{assert_open, assert_shut, refusal};
 use agent::config::FencePolicy;
-use agent::fencing::kernel_lease::{KernelLease, KernelLeaseError, KernelLeasing, Standing, Wanted, probe};
 use agent::lease::clock;
 use agent_core::ids::Epoch;
 use agent_core::view::FenceLayerState;
+use agent_fencing::kernel_lease::{KernelLease, KernelLeaseError, KernelLeasing, Standing, Wanted, probe};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::process::Command;

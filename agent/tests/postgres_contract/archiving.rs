@@ -1,7 +1,7 @@
 //! What a server is told about its WAL, and a copy of it while nothing can be archived.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
-use agent::ports::{ArchiveStream, BackupSource, WalCommands};
+use agent_ports::{ArchiveStream, BackupSource, WalCommands};
 
 /// An archiver that never succeeds.
 fn in_vain() -> Option<WalCommands> {

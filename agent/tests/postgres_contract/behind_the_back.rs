@@ -1,9 +1,9 @@
 //! What people do to the server without telling its agent.
 
 use crate::bench::{Node, PATIENCE, conf, credentials, on_each_version};
-use agent::postgres::{Instance, ServerConf, StopMode};
 use agent_core::ids::Epoch;
 use agent_core::view::{PgObservation, Server};
+use agent_postgres::{Instance, ServerConf, StopMode};
 use std::time::Instant;
 
 /// Another agent of the same node: it knows nothing of the server but what it finds.

@@ -1,8 +1,8 @@
 //! Servers for the tests: each under a folder, port and control group of its own, all gone at the end.
 
-use agent::postgres::{Credentials, Instance, InstanceConfig, ServerConf};
 use agent_core::pg::{Position, TimelineId};
 use agent_core::view::{PgObservation, PrimaryView, Server, StandbyView, Upstream};
+use agent_postgres::{Credentials, Instance, InstanceConfig, ServerConf};
 use std::future::Future;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;

@@ -1,8 +1,8 @@
 //! Whose settings are in force.
 
 use crate::bench::{Node, PATIENCE, conf, credentials, on_each_version};
-use agent::postgres::{Instance, PgError, ServerConf, StopMode};
 use agent_core::pg::TimelineId;
+use agent_postgres::{Instance, PgError, ServerConf, StopMode};
 use std::os::unix::fs::PermissionsExt;
 
 #[test]
@@ -248,7 +248,7 @@ fn a_superuser_is_never_given_our_password() {
 #[test]
 fn settings_that_cannot_work_are_refused_at_once() {
     on_each_version(|bench| async move {
-        let open = |change: &dyn Fn(&mut agent::postgres::InstanceConfig)| {
+        let open = |change: &dyn Fn(&mut agent_postgres::InstanceConfig)| {
             let mut config = bench.config("n1");
             change(&mut config);
             Instance::open(config, credentials())
@@ -269,7 +269,7 @@ fn settings_that_cannot_work_are_refused_at_once() {
             open(&|config| config.hba = vec!["host all\nlocal all all trust".to_owned()]).contains("hba")
         );
         assert!(open(&|config| config.bin_dir = Some("/nowhere".into())).contains("/nowhere"));
-        let injection = |config: &mut agent::postgres::InstanceConfig| {
+        let injection = |config: &mut agent_postgres::InstanceConfig| {
             config
                 .parameters
                 .insert("a = 1\nfsync".to_owned(), "off".to_owned());

@@ -1,9 +1,9 @@
 //! Data directories: ours, nobody's, somebody else's.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version, open_to_all};
-use agent::postgres::{PgError, StopMode};
 use agent_core::pg::{ControlState, Lsn, TimelineId};
 use agent_core::view::Server;
+use agent_postgres::{PgError, StopMode};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;

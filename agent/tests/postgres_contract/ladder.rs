@@ -1,11 +1,11 @@
 //! Why a standby does not stream, as real servers tell it.
 
 use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
-use agent::postgres::{CommitPulse, ServerConf, StopMode};
 use agent_core::ids::Epoch;
 use agent_core::not_streaming::{Answer, NotStreaming, Slot};
 use agent_core::pg::TimelineId;
 use agent_core::view::Server;
+use agent_postgres::{CommitPulse, ServerConf, StopMode};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -177,7 +177,7 @@ fn settings_that_are_lower_than_the_primarys_are_named_and_a_start_mends_them() 
 }
 
 /// The commands of an archive that is a folder. `broken`: it does not say whether it has a file.
-fn archive(folder: &Path, broken: bool) -> agent::ports::WalCommands {
+fn archive(folder: &Path, broken: bool) -> agent_ports::WalCommands {
     let file = folder.join("%f").display().to_string();
     let exact = if broken {
         "exit 200".to_owned()
@@ -185,7 +185,7 @@ fn archive(folder: &Path, broken: bool) -> agent::ports::WalCommands {
         format!("if [ -f {file} ]; then cp {file} %p; else exit 1; fi")
     };
     let nothing = "exit 1".to_owned();
-    agent::ports::WalCommands {
+    agent_ports::WalCommands {
         push: "exit 0".to_owned(),
         follow: nothing.clone(),
         exact,
@@ -272,7 +272,7 @@ fn the_first_rows_of_a_new_database_do_not_get_in_each_others_way() {
                 row.await.unwrap().unwrap();
             }
             for beat in beats {
-                assert_eq!(beat.await.unwrap(), agent::postgres::Beat::Answered);
+                assert_eq!(beat.await.unwrap(), agent_postgres::Beat::Answered);
             }
         }
     });

@@ -1,10 +1,10 @@
 //! Starting, stopping, adopting and killing.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
-use agent::postgres::{PgError, StopMode};
 use agent_core::ids::Epoch;
 use agent_core::pg::{ControlState, TimelineId};
 use agent_core::view::{PgObservation, Server};
+use agent_postgres::{PgError, StopMode};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

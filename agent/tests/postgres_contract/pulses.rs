@@ -1,8 +1,8 @@
 //! Telling a hung server from one that is busy, full or locked.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
-use agent::postgres::{Beat, CommitPulse, KeptPulse, ServerConf};
 use agent_core::view::Server;
+use agent_postgres::{Beat, CommitPulse, KeptPulse, ServerConf};
 use std::time::Duration;
 
 /// Long enough that only a server that does not answer at all is silent.

@@ -1,8 +1,8 @@
 //! When it counts as certain that a server has ended: only of one that is known by more than its place.
 
 use crate::bench::{Node, PATIENCE};
-use agent::postgres::{KillFailed, StopMode, TreeKiller};
 use agent_core::view::Server;
+use agent_postgres::{KillFailed, StopMode, TreeKiller};
 use std::path::Path;
 use std::time::{Duration, Instant};
 

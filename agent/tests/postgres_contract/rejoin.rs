@@ -1,9 +1,9 @@
 //! An old primary comes back: by a rewind, or not at all.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
-use agent::postgres::{Instance, PgError, StopMode};
 use agent_core::pg::TimelineId;
 use agent_core::view::Server;
+use agent_postgres::{Instance, PgError, StopMode};
 
 /// Kills the primary in the middle of its work, promotes its standby, and lets both go on alone for a while.
 async fn diverge(old: &Node, new: &Node) {

@@ -1,9 +1,9 @@
 //! Standbys: copying, following, cutting off, promoting, slots, the synchronous set.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
-use agent::postgres::{PgError, ServerConf};
 use agent_core::ids::Epoch;
 use agent_core::pg::{Lsn, TimelineId};
+use agent_postgres::{PgError, ServerConf};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -213,7 +213,7 @@ fn slots_are_made_moved_and_dropped_and_foreign_ones_left_alone() {
             [("pgctl_a".to_owned(), None), ("pgctl_b".to_owned(), None)].into();
         standby.pg.ensure_slots(&wanted).await.unwrap();
         standby.pg.ensure_slots(&wanted).await.unwrap();
-        let at = |slots: &[agent::postgres::SlotView], name: &str| {
+        let at = |slots: &[agent_postgres::SlotView], name: &str| {
             slots
                 .iter()
                 .find(|slot| slot.name == name)

@@ -1,8 +1,8 @@
 //! Tablespaces of nodes that share a machine: copied to places of their own, rewound, set aside, and never taken from another.
 
 use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
-use agent::postgres::StopMode;
 use agent_core::pg::TimelineId;
+use agent_postgres::StopMode;
 use std::path::{Path, PathBuf};
 
 const ROWS: &str = "SELECT count(*) || ' ' || sum(id) FROM public.fast";

@@ -1,8 +1,8 @@
 //! Archiving and removing WAL without a server, and foreign timelines in an archive.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
-use agent::postgres::{Backlog, StopMode};
 use agent_core::pg::{Lsn, TimelineId};
+use agent_postgres::{Backlog, StopMode};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 

@@ -1,9 +1,9 @@
 //! What of the agent archives and backs up, with a server that no agent has made.
 
-use agent::archive::{Archive, ArchiveConfig, Sight};
-use agent::ports::{ArchiveStream, BackupSource, SourceFacts};
-use agent::postgres::{BaseBackupStream, Wanted};
+use agent_archive::{Archive, ArchiveConfig, Sight};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
+use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
+use agent_postgres::{BaseBackupStream, Wanted};
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
 use repository::{BackupFacts, BackupWriter, Line, Repository, RepositoryConfig, inventory};
@@ -51,7 +51,7 @@ pub fn socket(sockets: &Path) -> PathBuf {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    agent::hardening::keep_no_large_blocks();
+    agent_ports::hardening::keep_no_large_blocks();
     let source = Arc::new(Server {
         data: args.data.clone(),
         programs: args.programs.clone(),

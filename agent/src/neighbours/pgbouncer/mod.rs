@@ -6,9 +6,9 @@
 mod console;
 mod selection;
 
-use crate::ports::{Consensus, ProposeError};
 use agent_core::cluster::{ClusterState, Command, POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 use agent_core::ids::{Epoch, NodeId};
+use agent_ports::{Consensus, ProposeError};
 use console::{Console, ConsoleError, WHOLE_POOLER};
 use futures::future::join_all;
 use pg_client::Target;

@@ -3,8 +3,8 @@
 use super::mortal::{Fate, MortalSeat};
 use super::stage::Stage;
 use crate::bench::on_each_version;
-use agent::rollout::{RolloutService, Rollouts};
 use agent_core::ids::NodeId;
+use agent_rollout::{RolloutService, Rollouts};
 use proto::rollout::rollout_client::RolloutClient;
 use proto::rollout::{JanitorRequest, Leftover, SchemaRequest};
 use std::sync::Arc;

@@ -13,8 +13,8 @@ mod stage;
 mod visitor;
 
 use crate::bench::on_each_version;
-use agent::ports::SchemaServer;
 use agent_core::cluster::RolloutPhase;
+use agent_ports::SchemaServer;
 use mortal::{Death, Fate};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -1,11 +1,11 @@
 //! An agent that dies at the n-th thing that it does: its sessions with the server and its words to the group go through here.
 
-use agent::ports::{
-    Consensus, ProposeError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession,
-};
-use agent::postgres::Instance;
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
+use agent_ports::{
+    Consensus, ProposeError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession,
+};
+use agent_postgres::Instance;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -3,8 +3,6 @@
 use super::mortal::{Death, Fate, Group, MortalSeat, MortalServer};
 use super::visitor::Visitor;
 use crate::bench::{Bench, Node, PATIENCE, conf};
-use agent::ports::SchemaServer;
-use agent::rollout::Rollouts;
 use agent_core::cluster::{
     CancelOnly, ClusterState, Command, RolloutAct, RolloutLimits, RolloutPhase, RolloutPlan, RolloutStep,
     StepClass,
@@ -12,6 +10,8 @@ use agent_core::cluster::{
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::pg::TimelineId;
 use agent_core::time::WallTime;
+use agent_ports::SchemaServer;
+use agent_rollout::Rollouts;
 use ddl::plan::{Class, PlanOptions, Step};
 use std::sync::Arc;
 use tokio::sync::watch;

@@ -3,11 +3,11 @@
 use super::mortal::Group;
 use super::stage::DATABASE;
 use crate::bench::PATIENCE;
-use agent::ports::{SchemaServer, SqlRole, SqlRows, SqlSession};
-use agent::postgres::Instance;
 use agent_core::cluster::{Command, RolloutAct};
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
+use agent_ports::{SchemaServer, SqlRole, SqlRows, SqlSession};
+use agent_postgres::Instance;
 use std::time::{Duration, Instant};
 
 pub struct Visitor {

@@ -1,0 +1,223 @@
+//! What is checked of a request before anything is done, so that a refusal comes at once and says what to do.
+
+use super::refusal;
+use agent_core::cluster::{
+    Applied, ClusterState, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, Unfit, choose_target,
+    fit_for_switchover, keeps_all_slots,
+};
+use agent_core::ids::{NodeId, RequestId};
+use agent_core::units::{Size, Span};
+use agent_ports::host_port::HostPort;
+use agent_ports::nearest::nearest;
+use agent_ports::{Consensus, Overview};
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// Longer than the interval at which a standby checks its copies of logical slots.
+const TARGET_GRACE: Duration = Duration::from_secs(6);
+const TARGET_POLL: Duration = Duration::from_millis(50);
+
+/// The member called `name`.
+pub(super) fn member(state: &ClusterState, name: &str) -> Result<NodeId, Status> {
+    if let Some((node, _)) = state.member_named(name) {
+        return Ok(node);
+    }
+    let near = nearest(name, state.members.values().map(|member| member.name.as_str()));
+    let hint = near
+        .map(|near| format!("Did you mean \"{near}\"? "))
+        .unwrap_or_default();
+    let message = format!("node {name:?} is not a member of cluster \"{}\"", state.name);
+    Err(refusal::conflict(
+        "not-a-member",
+        message,
+        &format!("{hint}List the nodes with \"pgctl list\"."),
+    ))
+}
+
+/// The target that was named, or the best one.
+///
+/// Agents restart standbys on their own, for example to copy a logical replication slot. A caller cannot foresee that,
+/// so a target that is not ready gets [`TARGET_GRACE`], unless the primary changes meanwhile.
+pub(super) async fn switchover_target(
+    consensus: &dyn Consensus,
+    overview: &dyn Overview,
+    to: &str,
+    lose_slots: bool,
+) -> Result<NodeId, Status> {
+    let mut state = consensus.state();
+    if state.holder.is_none() {
+        return Err(refusal::conflict(
+            "no-primary",
+            "cannot switch over: the cluster has no primary",
+            "Run \"pgctl explain\" to see why.",
+        ));
+    }
+    let named = (!to.is_empty()).then(|| member(&state, to)).transpose()?;
+    let (epoch, began) = (state.epoch, Instant::now());
+    loop {
+        let unfit = match ready_target(overview, &state, named, lose_slots) {
+            Ok(node) => return Ok(node),
+            Err(unfit) => unfit,
+        };
+        if unfit.may_be_transient() && began.elapsed() < TARGET_GRACE {
+            tokio::time::sleep(TARGET_POLL).await;
+            state = consensus.state();
+            if state.epoch == epoch {
+                continue;
+            }
+        }
+        return Err(refusal::of_unfit(&unfit));
+    }
+}
+
+fn ready_target(
+    overview: &dyn Overview,
+    state: &ClusterState,
+    named: Option<NodeId>,
+    lose_slots: bool,
+) -> Result<NodeId, Unfit> {
+    let view = overview.view();
+    let age = |node| overview.report_age(node);
+    let node = match named {
+        Some(node) => fit_for_switchover(state, &view, age, node).map(|_| node)?,
+        None => choose_target(state, &view, age)?,
+    };
+    if !lose_slots {
+        keeps_all_slots(state, &view, node)?;
+    }
+    Ok(node)
+}
+
+/// How the request was answered when it came before: `None` if it is new.
+///
+/// # Errors
+/// It was refused then, and is so again.
+pub(super) fn earlier(state: &ClusterState, request: &RequestId) -> Result<Option<Applied>, Status> {
+    match state.requests.iter().find(|(seen, _)| seen == request) {
+        None => Ok(None),
+        Some((_, Ok(applied))) => Ok(Some(applied.clone())),
+        Some((_, Err(rejected))) => Err(refusal::of_propose(rejected.clone().into())),
+    }
+}
+
+/// Whether a node of that name and address can be added; the address in its usual form.
+pub(super) fn new_member(state: &ClusterState, name: &str, peer: &str) -> Result<String, Status> {
+    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
+    if !(1..=40).contains(&name.len()) || !name.chars().all(allowed) {
+        let message = format!(
+            "invalid node name {name:?}: must be 1 to 40 lowercase letters, digits, underscores or hyphens"
+        );
+        return Err(refusal::invalid(
+            "bad-name",
+            message,
+            "Use the value of \"node.name\" in the node's node.toml.",
+        ));
+    }
+    let Some(peer) = HostPort::parse(peer) else {
+        let message = format!("invalid agent address {peer:?}");
+        return Err(refusal::invalid(
+            "bad-peer",
+            message,
+            "Specify the agent's gRPC address as host:port, such as 10.0.0.4:7432.",
+        ));
+    };
+    let peer = peer.to_string();
+    match state
+        .members
+        .values()
+        .find(|member| member.peer == peer && member.name != name)
+    {
+        Some(other) => {
+            let message = format!("node \"{}\" already uses address {peer}", other.name);
+            Err(refusal::conflict(
+                "peer-taken",
+                message,
+                "Specify the address of the new node.",
+            ))
+        }
+        None => Ok(peer),
+    }
+}
+
+/// Whether a member can be removed, whose agent `answers` or not. The state machine checks it again; here, before the node has
+/// lost its vote.
+pub(super) fn leaving_member(
+    state: &ClusterState,
+    name: &str,
+    answers: impl Fn(NodeId) -> bool,
+) -> Result<NodeId, Status> {
+    let node = member(state, name)?;
+    if state.holder == Some(node) {
+        let message = format!("cannot remove node \"{name}\": it is the primary");
+        return Err(refusal::conflict(
+            "holder-stays",
+            message,
+            "Run \"pgctl switchover\" first.",
+        ));
+    }
+    // Commits may wait for one that is gone for good; one that lives is let go first.
+    let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (answers(node) || !rule.names_data());
+    if state.sync.iter().any(must_leave) {
+        let message = format!("cannot remove node \"{name}\": it is in the synchronous set");
+        let next = format!("Run \"pgctl member maintenance {name} on\" first.");
+        return Err(refusal::conflict("in-synchronous-set", message, &next));
+    }
+    Ok(node)
+}
+
+/// Whether a failover with that risk may be ordered.
+pub(super) fn allow_failover(
+    state: &ClusterState,
+    risk: &FailoverRisk,
+    accept_data_loss: bool,
+) -> Result<(), Status> {
+    let to = state.name_of(risk.target);
+    if state.holder == Some(risk.target) {
+        let message = format!("node \"{to}\" is already the lease holder");
+        return Err(refusal::conflict(
+            "already-primary",
+            message,
+            "If the node does not accept writes, run \"pgctl explain\".",
+        ));
+    }
+    if state
+        .members
+        .get(&risk.target)
+        .is_some_and(|member| member.kind == MemberKind::Witness)
+    {
+        let message = format!("node \"{to}\" is a witness and has no data");
+        return Err(refusal::conflict("witness", message, "Choose a data node."));
+    }
+    if !risk.target_ready {
+        let message = format!("node \"{to}\" does not respond, or its server is not a running standby");
+        return Err(refusal::conflict(
+            "target-is-gone",
+            message,
+            "Start the node, or choose another one from \"pgctl list\".",
+        ));
+    }
+    if risk.acknowledged_is_safe || accept_data_loss {
+        return Ok(());
+    }
+    let bytes = risk
+        .bytes
+        .map_or_else(|| "an unknown amount".to_owned(), |bytes| Size(bytes).to_string());
+    let span = risk
+        .span
+        .map_or_else(|| "an unknown period".to_owned(), |span| Span(span).to_string());
+    Err(refusal::conflict(
+        "data-loss-not-accepted",
+        format!("node \"{to}\" may lack acknowledged commits: {bytes} of WAL, written over {span}"),
+        "Start the nodes that \"pgctl explain\" lists, or retry with --accept-data-loss.",
+    ))
+}
+
+/// The feature level from which every agent applies `CancelSwitchover`.
+const CANCEL_LEVEL: u64 = 3;
+
+/// Whether a cancellation applies to a switchover in preparation rather than to a scheduled one.
+pub(super) fn cancels_preparation(state: &ClusterState) -> bool {
+    let phase = state.switchover.as_ref().map(|running| running.phase);
+    phase == Some(SwitchoverPhase::Preparing) && state.level >= CANCEL_LEVEL
+}

@@ -1,0 +1,305 @@
+//! Checks the credential, role and size of each request, and writes its audit record.
+
+use super::audit_log::{AuditRecord, STARTED};
+use super::refusal::refuse;
+use super::visits::{Told, Visits};
+use super::{arguments, revocation};
+use agent_core::redact;
+use agent_ports::links::Visitor;
+use futures::future::BoxFuture;
+use http_body_util::Full;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Instant;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::server::NamedService;
+use tonic::{Code, Status};
+use trust::Role;
+
+/// The maximum size of the arguments, and of the change, in an audit record.
+const RECORDED_BYTES: usize = 16 << 10;
+/// Smaller, so that viewers and denied requests cannot quickly displace other records.
+const UNPRIVILEGED_RECORDED_BYTES: usize = 1 << 10;
+
+/// A gRPC service behind these checks.
+#[derive(Clone)]
+pub struct Authorised<S> {
+    service: S,
+    visits: Arc<Visits>,
+}
+
+impl<S> Authorised<S> {
+    pub fn new(service: S, visits: &Arc<Visits>) -> Authorised<S> {
+        Authorised {
+            service,
+            visits: visits.clone(),
+        }
+    }
+}
+
+impl<S: NamedService> NamedService for Authorised<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<http::Request<Body>> for Authorised<S>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
+    S::Future: Send + 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let Some(visitor) = request.extensions().get::<Visitor>().cloned() else {
+            let unknown = refuse(
+                Code::Unauthenticated,
+                "nobody",
+                "internal error: request has no client identity",
+                "Restart this agent and report the error as a bug.",
+            );
+            return Box::pin(std::future::ready(Ok(unknown.into_http())));
+        };
+        if visitor.caller.role == Role::Agent && needed(request.uri().path()).0 == Role::Agent {
+            return Box::pin(self.service.call(request));
+        }
+        // Take the instance for which `poll_ready` succeeded.
+        let spare = self.service.clone();
+        let mut service = std::mem::replace(&mut self.service, spare);
+        let visits = self.visits.clone();
+        Box::pin(async move {
+            let (request, call) = match admit(visits, visitor, request).await {
+                Ok(admitted) => admitted,
+                Err(status) => return Ok(status.into_http()),
+            };
+            let response = service.call(request).await?;
+            Ok(call.finish(response).await)
+        })
+    }
+}
+
+/// An accepted request.
+struct Call {
+    visits: Arc<Visits>,
+    visitor: Visitor,
+    streams: bool,
+    /// `None` if the request is not audited.
+    record: Option<AuditRecord>,
+}
+
+async fn admit(
+    visits: Arc<Visits>,
+    visitor: Visitor,
+    request: http::Request<Body>,
+) -> Result<(http::Request<Body>, Call), Status> {
+    let (head, body) = request.into_parts();
+    let (needed, method) = needed(head.uri.path());
+    // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
+    let audited = needed != Role::Viewer || method == "CheckSettings";
+    let permitted = may(visitor.caller.role, needed);
+    let trusted = permitted && !visits.is_revoked(&visitor.caller);
+    let read = arguments::read(head.uri.path(), body, trusted.then_some(visitor.caller.role)).await;
+    // Verify after reading: a client can delay the body until its credential has expired.
+    let checked = visits.verify(&visitor.caller).and_then(|()| {
+        if !permitted {
+            return Err(refusal(&visitor, needed, &method));
+        }
+        let (bytes, decoded) = read.as_ref().map_err(Status::clone)?;
+        arguments::check_sizes(&method, "", &decoded.fields)?;
+        if audited && !visits.has_patience_with(&visitor, Instant::now()) {
+            return Err(too_often());
+        }
+        Ok((bytes.clone(), decoded.streams))
+    });
+    let (recorded, outcome, limit) = match &checked {
+        Ok(_) if needed == Role::Viewer => (audited, STARTED, UNPRIVILEGED_RECORDED_BYTES),
+        Ok(_) => (audited, STARTED, RECORDED_BYTES),
+        Err(status) => (
+            visits.has_patience_with(&visitor, Instant::now()),
+            status.message(),
+            UNPRIVILEGED_RECORDED_BYTES,
+        ),
+    };
+    let record = recorded.then(|| {
+        let fields = read.map(|(_, decoded)| arguments::for_audit(decoded.fields));
+        AuditRecord {
+            id: Some(uuid::Uuid::new_v4().to_string()),
+            at_unix_ms: agent_ports::wall_time::stamp().0,
+            by: visitor.caller.to_string(),
+            from: visitor.from.ip().to_string(),
+            method,
+            arguments: limits::truncate(&fields.unwrap_or_default(), limit),
+            what: String::new(),
+            outcome: outcome.to_owned(),
+        }
+    });
+    if let Some(record) = &record {
+        visits.log.write(record.clone()).await;
+    }
+    let (bytes, streams) = checked?;
+    let request = http::Request::from_parts(head, Body::new(Full::new(bytes)));
+    Ok((
+        request,
+        Call {
+            visits,
+            visitor,
+            streams,
+            record,
+        },
+    ))
+}
+
+impl Call {
+    async fn finish(self, response: http::Response<Body>) -> http::Response<Body> {
+        // A refusal is in the headers. The cluster's events report the result of a streamed operation.
+        let refused = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
+        let changes = self.record.is_some();
+        if let Some(mut record) = self.record {
+            record.outcome = redact::text(refused.as_ref().map_or("taken", Status::message));
+            if let Some(told) = response.extensions().get::<Told>() {
+                record.what = limits::truncate(&redact::record(&told.0), RECORDED_BYTES);
+            }
+            self.visits.log.write(record).await;
+        }
+        if !self.streams || refused.is_some() {
+            return response;
+        }
+        let (visits, caller) = (self.visits, self.visitor.caller);
+        response.map(|body| revocation::while_valid(body, visits, caller, changes))
+    }
+}
+
+fn too_often() -> Status {
+    refuse(
+        Code::ResourceExhausted,
+        "too-often",
+        "rate limit exceeded: more than 100 change requests from this client in a short time",
+        "Retry in a few seconds. Check \"pgctl audit log\" for a program that repeats requests.",
+    )
+}
+
+fn refusal(visitor: &Visitor, needed: Role, method: &str) -> Status {
+    tracing::warn!(method, by = %visitor.caller, from = %visitor.from, needed = %needed, "refused");
+    refuse(
+        Code::PermissionDenied,
+        "not-allowed",
+        format!(
+            "permission denied: {method} requires role \"{needed}\", but the credential is for {}",
+            visitor.caller
+        ),
+        "Ask an administrator who can read the cluster secret to run \"pgctl access grant NAME --role \
+         ROLE\".",
+    )
+}
+
+/// Each role may do what those before it may, but for one thing: nobody else is given the secret.
+fn may(role: Role, needed: Role) -> bool {
+    match needed {
+        Role::Joiner => role == Role::Joiner,
+        _ => role >= needed,
+    }
+}
+
+/// The role that a call needs, and the call's own name. What is not listed is for agents alone.
+fn needed(path: &str) -> (Role, String) {
+    let (service, method) = path.trim_start_matches('/').rsplit_once('/').unwrap_or_default();
+    let role = match (service, method) {
+        ("pgctl.control.v1.Control", "Join") => Role::Joiner,
+        (
+            "pgctl.control.v1.Control",
+            "GetCluster"
+            | "Explain"
+            | "Events"
+            | "PreviewFailover"
+            | "GetSettings"
+            | "GetPastSettings"
+            | "CheckSettings"
+            | "GetAccesses"
+            | "GetAudit"
+            | "GetServerAuthorities",
+        )
+        | ("pgctl.archive.v1.Archive", "Status" | "Schedule")
+        | ("pgctl.rollout.v1.Rollout", "GetStatus" | "History")
+        | ("pgctl.upgrade.v1.Upgrade", "GetStatus") => Role::Viewer,
+        (
+            "pgctl.control.v1.Control",
+            "Switchover" | "PlanSwitchover" | "Failover" | "Pause" | "Resume" | "Maintenance" | "FenceNode"
+            | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew",
+        )
+        | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CreateDump")
+        | ("pgctl.rollout.v1.Rollout", "Schema" | "Versions")
+        | ("pgctl.upgrade.v1.Upgrade", "Plan" | "Compare") => Role::Operator,
+        (
+            "pgctl.control.v1.Control",
+            "ChangeSettings" | "AddMember" | "RemoveMember" | "TagMember" | "ConfirmOff" | "ChangeAccess"
+            | "ChangePasswords" | "DirectSite",
+        )
+        | ("pgctl.archive.v1.Archive", "RestoreCluster")
+        | ("pgctl.rollout.v1.Rollout", "Trace" | "Start" | "Direct" | "Janitor")
+        | ("pgctl.upgrade.v1.Upgrade", "Start" | "Direct") => Role::Admin,
+        _ => Role::Agent,
+    };
+    (role, limits::truncate(method, 100))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The calls of a service, as its definition lists them.
+    fn calls(definition: &str) -> Vec<String> {
+        let after = |line: &str, word: &str| line.trim().strip_prefix(word).map(str::to_owned);
+        let package = definition
+            .lines()
+            .find_map(|line| after(line, "package "))
+            .expect("a package");
+        let service = definition
+            .lines()
+            .find_map(|line| after(line, "service "))
+            .expect("a service");
+        let methods = definition.lines().filter_map(|line| after(line, "rpc "));
+        methods
+            .map(|method| {
+                let method = method.split('(').next().unwrap_or_default().to_owned();
+                format!(
+                    "/{}.{}/{method}",
+                    package.trim_end_matches(';'),
+                    service.trim_end_matches(" {")
+                )
+            })
+            .collect()
+    }
+
+    #[test]
+    fn every_call_that_pgctl_makes_has_a_role_that_people_can_have_and_no_other_has() {
+        let proto = |name: &str| {
+            let path = format!("{}/../../proto/proto/{name}.proto", env!("CARGO_MANIFEST_DIR"));
+            calls(&std::fs::read_to_string(path).expect("a definition"))
+        };
+        let among_agents = ["SwitchWal", "FetchWal", "Admit"];
+        for path in ["control", "archive", "rollout", "upgrade"]
+            .into_iter()
+            .flat_map(proto)
+        {
+            let (role, method) = needed(&path);
+            let expected = among_agents.contains(&method.as_str());
+            assert_eq!(role == Role::Agent, expected, "{path} needs {role}");
+            assert!(expected || proto::decode_request(&path, &[]).is_some(), "{path}");
+        }
+        for path in ["peer", "supervision"].into_iter().flat_map(proto) {
+            assert_eq!(needed(&path).0, Role::Agent, "{path}");
+        }
+        for odd in ["", "/", "GetCluster", "/GetCluster", "/pgctl.control.v1.Control/"] {
+            assert_eq!(needed(odd).0, Role::Agent, "{odd:?}");
+        }
+    }
+}

@@ -1,0 +1,584 @@
+//! `pgctl`'s gRPC service.
+//!
+//! Reads are answered from what this node has applied and heard. Writes go through [`Consensus::propose`], which finds
+//! the Raft leader wherever it is; each carries the client's request id, so that one that is sent again, to this agent
+//! or to another, is carried out once.
+
+pub use super::control_service::ControlService;
+
+use super::admit::{
+    allow_failover, cancels_preparation, earlier, leaving_member, member, new_member, switchover_target,
+};
+use super::control_service::understood;
+use super::explain::{self, EventStream};
+use super::progress::{Kind, ProgressStream, Watched, follow};
+use super::visits::Told;
+use super::{access, describe, fence, own_server, refusal, restarts, settings, site};
+use agent_core::cluster::{
+    AccessChange, Command, Member, MemberKind, PlannedSwitchover, TARGET_MAX_AGE, UPGRADE_LEVEL,
+    normalize_tag,
+};
+use agent_core::ids::RequestId;
+use agent_core::time::WallTime;
+use agent_ports::links::Visitor;
+use agent_ports::refusal::request_id;
+use agent_ports::secrets::new_secrets;
+use agent_ports::wall_time::stamp as now;
+use proto::control as wire;
+use proto::control::control_server::Control;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl Control for ControlService {
+    type EventsStream = EventStream;
+    type SwitchoverStream = ProgressStream;
+    type FailoverStream = ProgressStream;
+
+    async fn get_cluster(
+        &self,
+        _: Request<wire::GetClusterRequest>,
+    ) -> Result<Response<wire::Cluster>, Status> {
+        Ok(Response::new(describe::cluster(
+            self.consensus.as_ref(),
+            self.overview.as_ref(),
+        )))
+    }
+
+    async fn explain(&self, _: Request<wire::ExplainRequest>) -> Result<Response<wire::Explanation>, Status> {
+        let told = explain::explanation(self.consensus.as_ref(), self.overview.as_ref());
+        Ok(Response::new(told.await))
+    }
+
+    async fn events(
+        &self,
+        request: Request<wire::EventsRequest>,
+    ) -> Result<Response<Self::EventsStream>, Status> {
+        let wire::EventsRequest { from, follow } = request.into_inner();
+        let events = explain::events(self.consensus.watch(), from, follow);
+        Ok(Response::new(events))
+    }
+
+    async fn switchover(
+        &self,
+        request: Request<wire::SwitchoverRequest>,
+    ) -> Result<Response<ProgressStream>, Status> {
+        let wire::SwitchoverRequest {
+            request,
+            to,
+            lose_slots,
+        } = request.into_inner();
+        let request = request_id(request)?;
+        let state = self.consensus.state();
+        let running = state
+            .switchover
+            .as_ref()
+            .filter(|running| running.request == request);
+        let ended = state
+            .last_switchover
+            .as_ref()
+            .filter(|last| last.request == request);
+        let joined = running
+            .map(|it| (it.from, it.to))
+            .or(ended.map(|it| (it.from, it.to)));
+        let (from, to) = match joined {
+            Some((from, to)) => (Some(from), to),
+            None => {
+                let to = switchover_target(self.consensus.as_ref(), self.overview.as_ref(), &to, lose_slots)
+                    .await?;
+                self.propose(Command::StartSwitchover {
+                    request: request.clone(),
+                    to,
+                    at: now(),
+                })
+                .await?;
+                (state.holder, to)
+            }
+        };
+        let watched = Watched {
+            request,
+            kind: Kind::Switchover,
+            from,
+            to,
+            epoch: state.epoch,
+        };
+        Ok(Response::new(follow(self, watched)))
+    }
+
+    async fn plan_switchover(
+        &self,
+        request: Request<wire::PlanSwitchoverRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::PlanSwitchoverRequest {
+            request,
+            to,
+            due_unix_ms,
+        } = request.into_inner();
+        let request = request_id(request)?;
+        let state = self.consensus.state();
+        if due_unix_ms == 0 && cancels_preparation(&state) {
+            return self
+                .change(Command::CancelSwitchover { request, at: now() })
+                .await;
+        }
+        understood(&state, "scheduled switchovers")?;
+        let to = Some(to).filter(|to| !to.is_empty());
+        let planned = PlannedSwitchover {
+            request: request.clone(),
+            to: to.map(|to| member(&state, &to)).transpose()?,
+            due: WallTime(due_unix_ms),
+        };
+        self.change(Command::PlanSwitchover {
+            request: Some(request),
+            planned: Some(planned).filter(|_| due_unix_ms > 0),
+            why: "canceled by an operator".to_owned(),
+            at: now(),
+        })
+        .await
+    }
+
+    async fn preview_failover(
+        &self,
+        request: Request<wire::PreviewFailoverRequest>,
+    ) -> Result<Response<wire::FailoverRisk>, Status> {
+        let state = self.consensus.state();
+        let to = member(&state, &request.into_inner().to)?;
+        Ok(Response::new(describe::risk(&state, &self.risk_of(&state, to))))
+    }
+
+    async fn failover(
+        &self,
+        request: Request<wire::FailoverRequest>,
+    ) -> Result<Response<ProgressStream>, Status> {
+        let wire::FailoverRequest {
+            request,
+            to,
+            accept_data_loss,
+        } = request.into_inner();
+        let request = request_id(request)?;
+        let state = self.consensus.state();
+        let to = member(&state, &to)?;
+        if earlier(&state, &request)?.is_none() {
+            let risk = self.risk_of(&state, to);
+            allow_failover(&state, &risk, accept_data_loss)?;
+            self.propose(Command::OrderFailover {
+                request: request.clone(),
+                to,
+                accept_data_loss,
+                at: now(),
+            })
+            .await?;
+        }
+        let watched = Watched {
+            request,
+            kind: Kind::Failover,
+            from: state.holder,
+            to,
+            epoch: state.epoch,
+        };
+        Ok(Response::new(follow(self, watched)))
+    }
+
+    async fn pause(&self, request: Request<wire::PauseRequest>) -> Result<Response<wire::Change>, Status> {
+        let wire::PauseRequest {
+            request,
+            reason,
+            until_unix_ms,
+        } = request.into_inner();
+        let reason = if reason.is_empty() {
+            "no reason was given".to_owned()
+        } else {
+            reason
+        };
+        self.change(Command::Pause {
+            request: request_id(request)?,
+            reason,
+            at: now(),
+            until: self.ends_at(until_unix_ms)?,
+        })
+        .await
+    }
+
+    async fn resume(&self, request: Request<wire::ResumeRequest>) -> Result<Response<wire::Change>, Status> {
+        let request = request_id(request.into_inner().request)?;
+        self.change(Command::Resume { request, at: now() }).await
+    }
+
+    async fn get_settings(
+        &self,
+        _: Request<wire::GetSettingsRequest>,
+    ) -> Result<Response<wire::Settings>, Status> {
+        let state = self.consensus.state();
+        Ok(Response::new(settings::shown(&state, &state.settings)))
+    }
+
+    async fn get_past_settings(
+        &self,
+        _: Request<wire::GetPastSettingsRequest>,
+    ) -> Result<Response<wire::PastSettings>, Status> {
+        Ok(Response::new(settings::past(&self.consensus.state())))
+    }
+
+    async fn change_settings(
+        &self,
+        request: Request<wire::ChangeSettingsRequest>,
+    ) -> Result<Response<wire::Settings>, Status> {
+        let by = request.extensions().get::<Visitor>().map(ToString::to_string);
+        let wire::ChangeSettingsRequest {
+            request,
+            version,
+            assignments,
+        } = request.into_inner();
+        let request = request_id(request)?;
+        let state = self.consensus.state();
+        if earlier(&state, &request)?.is_some() {
+            return Ok(Response::new(settings::shown(&state, &state.settings)));
+        }
+        if version != state.settings.version {
+            return Err(refusal::refuse(
+                tonic::Code::Aborted,
+                "settings-changed",
+                format!(
+                    "settings were changed concurrently: the current version is {}, but the change is \
+                     based on version {version}",
+                    state.settings.version
+                ),
+                "Review the current settings, then retry the change.",
+            ));
+        }
+        let watchdogs = settings::Watchdogs::of(&state, &self.overview.view());
+        let mut changed = settings::accepted(&state, &assignments, &watchdogs)?;
+        settings::try_on_a_server(self.server.as_ref(), &state.settings, &changed).await?;
+        self.propose(Command::ChangeSettings {
+            request,
+            settings: Box::new(changed.clone()),
+            at: now(),
+            // Older agents would drop it, and an entry has to be the same on every node.
+            by: by.filter(|_| state.level >= UPGRADE_LEVEL).unwrap_or_default(),
+        })
+        .await?;
+        self.wait_until_visible().await;
+        // This node may not have applied it yet.
+        changed.version += 1;
+        let shown = settings::shown(&state, &changed);
+        let told = Told::settings(&settings::shown(&state, &state.settings), &shown);
+        let mut response = Response::new(shown);
+        response.extensions_mut().insert(told);
+        Ok(response)
+    }
+
+    async fn check_settings(
+        &self,
+        request: Request<wire::CheckSettingsRequest>,
+    ) -> Result<Response<wire::SettingsCheck>, Status> {
+        let is_admin = agent_ports::links::Visitor::is_admin(&request);
+        let assignments = request.into_inner().assignments;
+        let state = self.consensus.state();
+        let watchdogs = settings::Watchdogs::of(&state, &self.overview.view());
+        let mut check = settings::checked(&state, &assignments, &watchdogs);
+        let (wanted, _) = settings::assigned(&state, &assignments);
+        if check.problems.is_empty() {
+            let problem =
+                super::settings_check::problem(self.server.as_ref(), &state.settings, &wanted, is_admin);
+            check.problems.extend(problem.await?);
+        }
+        Ok(Response::new(check))
+    }
+
+    async fn add_member(
+        &self,
+        request: Request<wire::AddMemberRequest>,
+    ) -> Result<Response<wire::MemberAdded>, Status> {
+        let wire::AddMemberRequest {
+            request,
+            name,
+            peer,
+            witness,
+            nofailover,
+            tags,
+        } = request.into_inner();
+        let request = request_id(request)?;
+        let peer = new_member(&self.consensus.state(), &name, &peer)?;
+        let kind = if witness {
+            MemberKind::Witness
+        } else {
+            MemberKind::Data
+        };
+        let member = Member {
+            name,
+            kind,
+            peer,
+            http: String::new(),
+            postgres: String::new(),
+            tags,
+            nofailover,
+        };
+        let node = self
+            .consensus
+            .add_member(request, member)
+            .await
+            .map_err(refusal::of_propose)?;
+        self.wait_until_visible().await;
+        Ok(Response::new(wire::MemberAdded { id: node.0 }))
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<wire::RemoveMemberRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::RemoveMemberRequest { request, name } = request.into_inner();
+        let request = request_id(request)?;
+        let state = self.consensus.state();
+        if earlier(&state, &request)?.is_some() {
+            return Ok(Response::new(wire::Change { changed: true }));
+        }
+        let node = leaving_member(&state, &name, |node| {
+            let age = self.overview.report_age(node);
+            age.is_some_and(|age| age <= TARGET_MAX_AGE)
+        })?;
+        self.consensus
+            .remove_member(request, node)
+            .await
+            .map_err(refusal::of_propose)?;
+        self.wait_until_visible().await;
+        Ok(Response::new(wire::Change { changed: true }))
+    }
+
+    async fn maintenance(
+        &self,
+        request: Request<wire::MaintenanceRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::MaintenanceRequest {
+            request,
+            name,
+            on,
+            until_unix_ms,
+        } = request.into_inner();
+        let request = request_id(request)?;
+        let node = member(&self.consensus.state(), &name)?;
+        self.change(Command::Maintenance {
+            request,
+            node,
+            on,
+            at: now(),
+            until: self.ends_at(until_unix_ms)?,
+        })
+        .await
+    }
+
+    async fn tag_member(
+        &self,
+        request: Request<wire::TagMemberRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::TagMemberRequest {
+            request,
+            name,
+            set,
+            unset,
+        } = request.into_inner();
+        let request = request_id(request)?;
+        let state = self.consensus.state();
+        understood(&state, "setting tags with pgctl")?;
+        let set = set
+            .into_iter()
+            .map(normalize_tag)
+            .map(|(name, value)| (name, Some(value)));
+        self.change(Command::TagMember {
+            request,
+            node: member(&state, &name)?,
+            tags: unset.into_iter().map(|name| (name, None)).chain(set).collect(),
+            at: now(),
+        })
+        .await
+    }
+
+    async fn get_accesses(
+        &self,
+        _: Request<wire::GetAccessesRequest>,
+    ) -> Result<Response<wire::Accesses>, Status> {
+        Ok(Response::new(access::list(&self.consensus.state(), now())))
+    }
+
+    async fn change_access(
+        &self,
+        request: Request<wire::ChangeAccessRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let asked = request.into_inner();
+        understood(&self.consensus.state(), "listing and revoking credentials")?;
+        self.change(Command::ChangeAccess {
+            change: access::change(&asked, self.visits.secret_file().is_some())?,
+            request: request_id(asked.request)?,
+            name: asked.name,
+            at: now(),
+        })
+        .await
+    }
+
+    async fn change_passwords(
+        &self,
+        request: Request<wire::ChangePasswordsRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let request = request_id(request.into_inner().request)?;
+        understood(&self.consensus.state(), "password rotation")?;
+        self.change(Command::ChangeSecrets {
+            request,
+            secrets: new_secrets(),
+            at: now(),
+        })
+        .await
+    }
+
+    async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::Secret>, Status> {
+        let visitor = request.extensions().get::<Visitor>().cloned();
+        let first = async |name, invited| {
+            let change = AccessChange::Joined { invited };
+            // One that is sent again is another one: the secret is given once.
+            let request = RequestId(format!("join-{:x}", rand::random::<u128>()));
+            let at = now();
+            let join = Command::ChangeAccess {
+                request,
+                name,
+                change,
+                at,
+            };
+            self.change(join).await.map(drop)
+        };
+        access::join(&self.visits, visitor.as_ref(), first)
+            .await
+            .map(Response::new)
+    }
+
+    async fn get_audit(
+        &self,
+        request: Request<wire::GetAuditRequest>,
+    ) -> Result<Response<wire::Audit>, Status> {
+        access::audit(&self.visits, request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn fence_node(
+        &self,
+        request: Request<wire::FenceNodeRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::FenceNodeRequest {
+            request,
+            name,
+            reason,
+            even_primary,
+        } = request.into_inner();
+        let request = request_id(request)?;
+        let state = self.consensus.state();
+        if earlier(&state, &request)?.is_some() {
+            return Ok(Response::new(wire::Change { changed: true }));
+        }
+        let node = fence::target(&state, &name, even_primary, "fence")?;
+        self.change(Command::FenceNode {
+            request,
+            node,
+            reason: fence::reason(&reason),
+            at: now(),
+        })
+        .await
+    }
+
+    async fn unfence_node(
+        &self,
+        request: Request<wire::UnfenceNodeRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::UnfenceNodeRequest { request, name } = request.into_inner();
+        let request = request_id(request)?;
+        let node = member(&self.consensus.state(), &name)?;
+        self.change(Command::UnfenceNode {
+            request,
+            node,
+            at: now(),
+        })
+        .await
+    }
+
+    async fn confirm_off(
+        &self,
+        request: Request<wire::ConfirmOffRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::ConfirmOffRequest { request, name } = request.into_inner();
+        let request = Some(request_id(request)?);
+        let state = self.consensus.state();
+        let proof = fence::confirmed(&state, self.overview.as_ref(), &name, now())?;
+        let proof = Box::new(proof);
+        self.change(Command::RecordStonith { request, proof }).await
+    }
+
+    async fn get_server_authorities(
+        &self,
+        _: Request<wire::GetServerAuthoritiesRequest>,
+    ) -> Result<Response<wire::ServerAuthorities>, Status> {
+        access::authorities(&self.visits).map(Response::new)
+    }
+
+    async fn restart_servers(
+        &self,
+        request: Request<wire::RestartServersRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let asked = request.into_inner();
+        let request = request_id(asked.request.clone())?;
+        let state = self.consensus.state();
+        understood(&state, "rolling restarts")?;
+        let command = restarts::command(&state, request, &asked, now())?;
+        self.change(command).await
+    }
+
+    async fn reload_server(
+        &self,
+        request: Request<wire::ReloadServerRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::ReloadServerRequest { request, name } = request.into_inner();
+        request_id(request)?;
+        own_server::check(self.consensus.as_ref(), &name, "reload its server")?;
+        let reply = own_server::done("not-reloaded", &name, self.server.reload().await)?;
+        self.announce(
+            "server-reloaded",
+            format!("{name}: the server reloaded its configuration"),
+        )
+        .await;
+        Ok(reply)
+    }
+
+    async fn copy_anew(
+        &self,
+        request: Request<wire::CopyAnewRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let wire::CopyAnewRequest {
+            request,
+            name,
+            delete_old_data,
+        } = request.into_inner();
+        request_id(request)?;
+        own_server::check(self.consensus.as_ref(), &name, "reinitialize its data directory")?;
+        own_server::done("not-copied", &name, self.server.copy_anew(delete_old_data).await)
+    }
+
+    async fn direct_site(
+        &self,
+        request: Request<wire::DirectSiteRequest>,
+    ) -> Result<Response<wire::Change>, Status> {
+        let asked = request.into_inner();
+        let request = request_id(asked.request.clone())?;
+        site::direct(self, request, &asked).await
+    }
+
+    async fn test_fence(
+        &self,
+        request: Request<wire::TestFenceRequest>,
+    ) -> Result<Response<wire::FenceTest>, Status> {
+        let wire::TestFenceRequest {
+            name,
+            off,
+            even_primary,
+        } = request.into_inner();
+        let state = self.consensus.state();
+        let node = fence::target(&state, &name, even_primary || !off, "power off")?;
+        let leader = self.consensus.raft_leader();
+        let test = fence::test(&state, self.devices.as_ref(), node, off, leader).await;
+        Ok(Response::new(test))
+    }
+}

@@ -1,0 +1,203 @@
+//! Revocation, audit records and size limits, through a gRPC client.
+
+use super::rig::*;
+use crate::control::ControlService;
+use crate::{Authorised, Visits, access, revocation};
+use agent_core::cluster::{Accesses, Granted};
+use agent_core::time::WallTime;
+use agent_ports::links::Visitor;
+use proto::control as wire;
+use proto::control::control_client::ControlClient;
+use proto::control::control_server::ControlServer;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tempfile::TempDir;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::{Code, Request};
+use trust::{Caller, Role};
+
+type Client = ControlClient<Authorised<ControlServer<ControlService>>>;
+
+fn connect() -> (Client, Arc<Visits>, TempDir) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let visits = Arc::new(Visits::new(directory.path(), None));
+    let service = Authorised::new(rig().service.into_server(), &visits);
+    (ControlClient::new(service), visits, directory)
+}
+
+fn ann(not_before_ms: Option<u64>) -> Caller {
+    Caller {
+        role: Role::Operator,
+        name: Some("Ann".to_owned()),
+        granted_ms: 0,
+        not_before_ms,
+        chain: Vec::new(),
+    }
+}
+
+fn by_ann<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(Visitor {
+        caller: ann(None),
+        from: "127.0.0.1:1".parse().expect("an address"),
+    });
+    request
+}
+
+fn revoked() -> Accesses {
+    Accesses {
+        revoked: [("ann".to_owned(), WallTime(7))].into(),
+        ..Accesses::default()
+    }
+}
+
+/// Waits for the first record, whose write may outlast the request on a slow disk.
+async fn first_record(visits: &Arc<Visits>) -> wire::Visit {
+    for _ in 0..3_000 {
+        let audit = access::audit(visits, wire::GetAuditRequest::default()).await;
+        if let Some(record) = audit.expect("readable").visits.into_iter().next() {
+            return record;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    panic!("no audit record");
+}
+
+#[tokio::test(start_paused = true)]
+async fn revocation_ends_an_idle_stream() {
+    let (mut client, visits, _directory) = connect();
+    let opened = client
+        .events(by_ann(wire::EventsRequest {
+            from: 0,
+            follow: true,
+        }))
+        .await;
+    let mut stream = opened.expect("a stream").into_inner();
+    visits.follow(&revoked());
+    refused(stream.message().await, Code::PermissionDenied, "access-revoked");
+}
+
+#[test]
+fn an_external_certificate_needs_renewal_and_registration() {
+    let mut accesses = revoked();
+    assert!(revocation::is_revoked(&accesses, &ann(Some(8))));
+    let grant = Granted {
+        role: "operator".to_owned(),
+        at: WallTime(9),
+        until: WallTime(99),
+    };
+    accesses.granted.insert("ann".to_owned(), grant);
+    assert!(!revocation::is_revoked(&accesses, &ann(Some(8))));
+    assert!(revocation::is_revoked(&accesses, &ann(Some(7))));
+    assert!(revocation::is_revoked(&accesses, &ann(None)));
+}
+
+#[test]
+fn an_impossible_name_is_refused() {
+    let revoke = |name: &str| wire::ChangeAccessRequest {
+        name: name.to_owned(),
+        ..Default::default()
+    };
+    refused(
+        access::change(&revoke("Ann"), true),
+        Code::InvalidArgument,
+        "no-such-access",
+    );
+    assert!(access::change(&revoke("a\nb"), false).is_err());
+    assert!(access::change(&revoke(&format!("Ann.{}", "b".repeat(60))), false).is_ok());
+}
+
+#[tokio::test]
+async fn oversized_text_is_refused() {
+    let (mut client, _, _directory) = connect();
+    let pause = |bytes: usize| {
+        by_ann(wire::PauseRequest {
+            request: "1".to_owned(),
+            reason: "a".repeat(bytes),
+            until_unix_ms: 0,
+        })
+    };
+    for bytes in [limits::TEXT_BYTES + 1, 1 << 20] {
+        refused(
+            client.pause(pause(bytes)).await,
+            Code::InvalidArgument,
+            "too-large",
+        );
+    }
+    client.pause(pause(limits::TEXT_BYTES)).await.expect("accepted");
+}
+
+#[tokio::test]
+async fn a_denied_request_is_recorded_without_its_password() {
+    let (mut client, visits, _directory) = connect();
+    let follow = wire::DirectSiteRequest {
+        follow: "host=db1 password=MARKER".to_owned(),
+        ..Default::default()
+    };
+    refused(
+        client.direct_site(by_ann(follow)).await,
+        Code::PermissionDenied,
+        "not-allowed",
+    );
+    let arguments = first_record(&visits).await.arguments;
+    assert!(
+        arguments.contains("db1") && !arguments.contains("MARKER"),
+        "{arguments}"
+    );
+}
+
+#[derive(Clone)]
+struct Hung;
+
+impl Service<http::Request<Body>> for Hung {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = std::future::Pending<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: http::Request<Body>) -> Self::Future {
+        std::future::pending()
+    }
+}
+
+#[tokio::test]
+async fn a_call_that_never_returns_is_recorded_with_its_arguments() {
+    let (_, visits, _directory) = connect();
+    let mut client = ControlClient::new(Authorised::new(Hung, &visits));
+    let failover = wire::FailoverRequest {
+        request: "1".to_owned(),
+        to: "n2".to_owned(),
+        accept_data_loss: true,
+    };
+    let record = tokio::select! {
+        _ = client.failover(by_ann(failover)) => panic!("the call returned"),
+        record = first_record(&visits) => record,
+    };
+    assert_eq!(record.outcome, "started");
+    for field in [r#""to":"n2""#, r#""accept_data_loss":true"#] {
+        assert!(record.arguments.contains(field), "{record:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_check_of_a_long_commented_file_is_accepted_and_recorded() {
+    let (_, visits, _directory) = connect();
+    let mut client = ControlClient::new(Authorised::new(Hung, &visits));
+    let hba = format!("# {}\n", "a".repeat(150)).repeat(2_000);
+    let mut check = by_ann(wire::CheckSettingsRequest {
+        assignments: vec![assignment("postgres.hba", &hba)],
+    });
+    let visitor = check.extensions_mut().get_mut::<Visitor>().expect("a visitor");
+    visitor.caller.role = Role::Admin;
+    let record = tokio::select! {
+        result = client.check_settings(check) => panic!("{result:?}"),
+        record = first_record(&visits) => record,
+    };
+    assert_eq!(record.outcome, "started");
+    assert!(record.arguments.contains("postgres.hba"), "{record:?}");
+}

@@ -1,0 +1,74 @@
+//! What an operator reads when something does not happen: every gate with what was found, and what has happened.
+
+use super::describe;
+use agent_core::cluster::ClusterState;
+use agent_ports::{Consensus, Overview};
+use proto::control as wire;
+use std::sync::Arc;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+pub(super) type EventStream = ReceiverStream<Result<wire::Event, Status>>;
+
+/// Every gate of the cluster and of its nodes, as last heard.
+pub(super) async fn explanation(consensus: &dyn Consensus, overview: &dyn Overview) -> wire::Explanation {
+    let (cluster, unreachable) = match overview.explain().await {
+        Ok(gates) => (gates, String::new()),
+        Err(error) => (Vec::new(), error.to_string()),
+    };
+    let state = consensus.state();
+    let view = overview.view();
+    let nodes = state.members.iter().map(|(node, member)| {
+        let told = if *node == consensus.node_id() {
+            overview.explain_node()
+        } else {
+            view.reports
+                .get(node)
+                .map(|(_, report)| report.explain.clone())
+                .unwrap_or_default()
+        };
+        wire::NodeExplanation {
+            node: member.name.clone(),
+            report_age_ms: overview.report_age(*node).map(super::milliseconds),
+            gates: told.into_iter().map(describe::gate).collect(),
+        }
+    });
+    wire::Explanation {
+        cluster: cluster.into_iter().map(describe::gate).collect(),
+        cluster_unreachable: unreachable,
+        nodes: nodes.collect(),
+    }
+}
+
+/// The events from number `from` on; with `follow`, those to come as well.
+pub(super) fn events(mut states: watch::Receiver<Arc<ClusterState>>, from: u64, follow: bool) -> EventStream {
+    let (tell, told) = mpsc::channel(64);
+    tokio::spawn(async move {
+        let mut next = from;
+        loop {
+            let state = Arc::clone(&states.borrow_and_update());
+            for event in state.events.iter().filter(|event| event.number >= next) {
+                let event = wire::Event {
+                    number: event.number,
+                    at_unix_ms: event.at.0,
+                    kind: event.kind.clone(),
+                    text: agent_core::redact::record(&event.text),
+                };
+                if tell.send(Ok(event)).await.is_err() {
+                    return;
+                }
+            }
+            next = next.max(state.next_event);
+            drop(state);
+            if !follow {
+                return;
+            }
+            tokio::select! {
+                () = tell.closed() => return,
+                changed = states.changed() => if changed.is_err() { return },
+            }
+        }
+    });
+    ReceiverStream::new(told)
+}

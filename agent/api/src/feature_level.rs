@@ -1,0 +1,46 @@
+//! Which feature level the cluster uses, and which members keep it from using the newest.
+
+use agent_core::cluster::{ClusterState, FEATURE_LEVEL};
+use agent_core::decide::cluster::FRESH;
+use agent_core::ids::NodeId;
+use agent_core::view::ClusterView;
+use agent_ports::Consensus;
+use proto::control::{FeatureLevel, HeldBack};
+use std::time::Duration;
+
+/// By the reports that this node has. `age` says how old a node's is.
+pub(super) fn feature_level(
+    state: &ClusterState,
+    view: &ClusterView,
+    consensus: &dyn Consensus,
+    age: impl Fn(NodeId) -> Option<Duration>,
+) -> FeatureLevel {
+    let told = |node: NodeId| {
+        let (_, report) = view.reports.get(&node)?;
+        age(node).is_some_and(|age| age <= FRESH).then_some(report.level)
+    };
+    let newest = state.members.keys().filter_map(|node| told(*node));
+    let newest = newest.fold(FEATURE_LEVEL.max(state.level), u64::max);
+    // Others are heard of through the Raft leader, and an agent of level 0 leaves out what it does not know.
+    let (me, leader) = (consensus.node_id(), consensus.raft_leader());
+    let lossy = leader.filter(|leader| *leader != me && told(*leader) == Some(0));
+    let why = |node: NodeId| match (told(node), lossy) {
+        (Some(level), _) if level >= newest => None,
+        (Some(0), Some(leader)) if node != leader && node != me => Some(format!(
+            "unknown while the older agent of {} is the Raft leader",
+            state.name_of(leader)
+        )),
+        (Some(level), _) => Some(format!("agent supports only level {level}: upgrade it")),
+        (None, _) => Some("no report received: start the agent, or remove the member".to_owned()),
+    };
+    let held_back_by = state.members.iter().filter_map(|(node, member)| {
+        let why = why(*node).filter(|_| state.level < newest)?;
+        let node = member.name.clone();
+        Some(HeldBack { node, why })
+    });
+    FeatureLevel {
+        level: state.level,
+        newest,
+        held_back_by: held_back_by.collect(),
+    }
+}

@@ -1,0 +1,218 @@
+//! The cluster's settings by name, for `pgctl config`.
+
+use super::refusal;
+use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
+use agent_core::redact::{KEEP_SECRETS, RedactedSettings};
+use agent_core::timing::{Timing, TimingCheck};
+use agent_core::view::ClusterView;
+use agent_ports::ServerHere;
+use agent_ports::nearest::nearest;
+use proto::control as wire;
+use std::collections::BTreeMap;
+use tonic::Status;
+
+/// All settings, with their defaults and what may be given.
+pub(super) fn shown(state: &ClusterState, settings: &Settings) -> wire::Settings {
+    let redacted = RedactedSettings::of(state);
+    let defaults = Settings::default();
+    let rows = SETTING_KEYS.iter().map(|key| wire::Setting {
+        key: key.name.to_owned(),
+        value: redacted.show(settings.version, key.name, &key.value(settings)),
+        default: key.value(&defaults),
+        allowed: key.allowed.to_owned(),
+        doc: key.doc.to_owned(),
+    });
+    let servers = settings.postgres.named().map(|(key, value)| wire::Setting {
+        value: redacted.show(settings.version, &key, &value),
+        key,
+        default: String::new(),
+        allowed: "any value that PostgreSQL accepts".to_owned(),
+        doc: "PostgreSQL parameter. Applies to every node that does not override it in node.toml.".to_owned(),
+    });
+    wire::Settings {
+        version: settings.version,
+        settings: rows.chain(servers).collect(),
+    }
+}
+
+/// The versions that are kept, the newest among them.
+pub(super) fn past(state: &ClusterState) -> wire::PastSettings {
+    let redacted = RedactedSettings::of(state);
+    let version = |settings: &Settings| wire::SettingsVersion {
+        version: settings.version,
+        settings: settings
+            .named()
+            .iter()
+            .map(|(key, value)| (key.clone(), redacted.show(settings.version, key, value)))
+            .collect(),
+        ..wire::SettingsVersion::default()
+    };
+    let kept = state.past_settings.iter().map(|past| wire::SettingsVersion {
+        at_unix_ms: past.at.map(|at| at.0),
+        by: past.by.clone(),
+        ..version(&past.settings)
+    });
+    let mut versions: Vec<wire::SettingsVersion> = kept.collect();
+    if versions.is_empty() {
+        versions.push(version(&state.settings));
+    }
+    wire::PastSettings { versions }
+}
+
+/// Has a server's own programs look at PostgreSQL's settings, where these are changed.
+pub(super) async fn try_on_a_server(
+    server: &dyn ServerHere,
+    before: &Settings,
+    after: &Settings,
+) -> Result<(), Status> {
+    if after.postgres == before.postgres || after.postgres.is_empty() {
+        return Ok(());
+    }
+    match server.refuses(after.postgres.clone()).await {
+        Ok(refused) if refused.is_empty() => Ok(()),
+        Ok(refused) => Err(refusal::invalid(
+            "bad-settings",
+            refused.join("; "),
+            "Test values with \"pgctl config check KEY=VALUE\".",
+        )),
+        // They may be what mends the servers. Each leaves out what it does not take, and says so.
+        Err(why) => {
+            tracing::warn!(why, "could not validate the new settings on any server");
+            Ok(())
+        }
+    }
+}
+
+/// The settings with `assignments` applied in order and placeholders resolved, and everything that is wrong with the result.
+pub(super) fn assigned(state: &ClusterState, assignments: &[wire::Assignment]) -> (Settings, Vec<String>) {
+    let mut changed = state.settings.clone();
+    let mut problems = Vec::new();
+    for wire::Assignment { key, value, unset } in assignments {
+        if key == KEEP_SECRETS {
+            continue;
+        }
+        let done = match unset {
+            true => changed.unassign(key),
+            false => changed.assign(key, value),
+        };
+        match done {
+            Ok(()) => {}
+            Err(error @ AssignError::UnknownKey { .. }) => {
+                let near = nearest(key, SETTING_KEYS.iter().map(|known| known.name));
+                problems.push(match near {
+                    Some(near) => format!("{error}; did you mean {near}?"),
+                    None => format!("{error}; \"pgctl config show\" lists the settings"),
+                });
+            }
+            Err(error) => problems.push(error.to_string()),
+        }
+    }
+    if let Err(error) = RedactedSettings::of(state).restore(&mut changed) {
+        problems.push(error.to_string());
+    }
+    if problems.is_empty()
+        && let Err(error) = changed.validate()
+    {
+        problems.push(error.to_string());
+    }
+    (changed, problems)
+}
+
+/// The same, refused if anything is wrong.
+pub(super) fn accepted(
+    state: &ClusterState,
+    assignments: &[wire::Assignment],
+    watchdogs: &Watchdogs,
+) -> Result<Settings, Status> {
+    if assignments.is_empty() {
+        return Err(refusal::invalid(
+            "nothing-to-change",
+            "no setting was specified",
+            "Use \"pgctl config set KEY=VALUE\".",
+        ));
+    }
+    let (changed, mut problems) = assigned(state, assignments);
+    problems.extend(watchdogs.problems(&changed.timing));
+    if problems.is_empty() {
+        Ok(changed)
+    } else {
+        Err(refusal::invalid(
+            "bad-settings",
+            problems.join("; "),
+            "Test values with \"pgctl config check KEY=VALUE\".",
+        ))
+    }
+}
+
+/// What is wrong, and the arithmetic of the timing.
+pub(super) fn checked(
+    state: &ClusterState,
+    assignments: &[wire::Assignment],
+    watchdogs: &Watchdogs,
+) -> wire::SettingsCheck {
+    let (changed, mut problems) = assigned(state, assignments);
+    problems.extend(watchdogs.problems(&changed.timing));
+    let timing = changed.timing.check().into_iter().map(|check| wire::TimingCheck {
+        rule: check.rule,
+        arithmetic: check.arithmetic,
+        holds: check.holds,
+    });
+    wire::SettingsCheck {
+        timing: timing.collect(),
+        problems,
+        watchdog: watchdogs.checks(&changed.timing),
+        survives: Some(state.survives(&changed)),
+    }
+}
+
+/// The watchdogs that nodes have told of: by their timeout and whether they are required, the names of the nodes.
+#[derive(Debug, Default)]
+pub(super) struct Watchdogs(BTreeMap<(u64, bool), Vec<String>>);
+
+impl Watchdogs {
+    /// As the newest reports tell of them.
+    pub(super) fn of(state: &ClusterState, view: &ClusterView) -> Watchdogs {
+        let mut found = Watchdogs::default();
+        for (node, (_, report)) in &view.reports {
+            if let Some(watchdog) = &report.watchdog {
+                let nodes = found
+                    .0
+                    .entry((watchdog.timeout_s, watchdog.required))
+                    .or_default();
+                nodes.push(state.name_of(*node));
+            }
+        }
+        found
+    }
+
+    fn each<'a>(&'a self, timing: &'a Timing) -> impl Iterator<Item = (bool, String, TimingCheck)> + 'a {
+        self.0.iter().flat_map(|((timeout_s, required), nodes)| {
+            let checks = timing.watchdog_check(*timeout_s).into_iter();
+            checks.map(|check| (*required, nodes.join(", "), check))
+        })
+    }
+
+    fn checks(&self, timing: &Timing) -> Vec<wire::TimingCheck> {
+        let checks = self.each(timing).map(|(_, nodes, check)| wire::TimingCheck {
+            rule: format!("watchdog of {nodes}: {}", check.rule),
+            arithmetic: check.arithmetic,
+            holds: check.holds,
+        });
+        checks.collect()
+    }
+
+    /// A node that requires its watchdog could not be promoted any more.
+    fn problems(&self, timing: &Timing) -> Vec<String> {
+        let broken = self
+            .each(timing)
+            .filter(|(required, _, check)| *required && !check.holds);
+        let told = broken.map(|(_, nodes, check)| {
+            format!(
+                "lease timing does not fit the watchdog required by {nodes}: {} ({}); raise \
+                 timing.promise_ms, or lower fencing.watchdog_timeout_s there",
+                check.rule, check.arithmetic
+            )
+        });
+        told.collect()
+    }
+}

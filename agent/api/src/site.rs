@@ -1,0 +1,255 @@
+//! Standby clusters: status, and the checks that guard moving writes between two sites.
+
+use super::admit::earlier;
+use super::control_service::ControlService;
+use super::refusal::{conflict, invalid};
+use agent_ports::other_site;
+use agent_ports::wall_time;
+
+use agent_core::cluster::{ClusterState, Command, OtherSite, SiteAct, SitePhase, TARGET_MAX_AGE};
+use agent_core::handover::{self, Obstacle};
+use agent_core::ids::{NodeId, RequestId};
+use agent_core::pg::Position;
+use agent_core::view::{ClusterView, Server, StandbyView};
+use proto::control as wire;
+use std::time::{Duration, Instant};
+use tonic::{Response, Status};
+
+/// How long the other site may take to receive the WAL that exists when `site follow` is requested.
+const CATCH_UP: Duration = Duration::from_secs(3);
+/// How long the other site's servers must stay stopped before a promotion takes them for lost.
+const RESTART: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(200);
+
+/// Checks and commits a request to follow another site or to be promoted.
+pub(super) async fn direct(
+    service: &ControlService,
+    request: RequestId,
+    asked: &wire::DirectSiteRequest,
+) -> Result<Response<wire::Change>, Status> {
+    let state = service.consensus.state();
+    let checked = !asked.even_if_it_serves && earlier(&state, &request)?.is_none();
+    let act = if asked.follow.is_empty() && !asked.verify_handover {
+        if checked {
+            check_promotion(service, &state).await?;
+        }
+        SiteAct::TakeOver
+    } else {
+        let site = other_site::read(&asked.follow, &asked.slot).map_err(|why| {
+            invalid(
+                "not-a-site",
+                why,
+                "Specify a connection string for the servers of the source cluster.",
+            )
+        })?;
+        if asked.verify_handover {
+            verify_handover(service, &state, site).await?;
+            return Ok(Response::new(wire::Change { changed: false }));
+        }
+        if checked && state.following.is_none() {
+            check_successor(service, &state, &site).await?;
+        }
+        SiteAct::Follow { site }
+    };
+    service
+        .change(Command::Site {
+            request: Some(request),
+            act,
+            at: wall_time::stamp(),
+        })
+        .await
+}
+
+/// The WAL position in the last report of `node`, however old.
+fn position(view: &ClusterView, node: NodeId) -> Option<Position> {
+    view.reports.get(&node)?.1.pg.as_ref()?.position()
+}
+
+/// Refuses a promotion while the other site may accept writes, or while WAL is known to exist that it would lose.
+async fn check_promotion(service: &ControlService, state: &ClusterState) -> Result<(), Status> {
+    let following = state
+        .following
+        .as_ref()
+        .filter(|it| it.phase == SitePhase::Following);
+    // The state machine answers in every other state.
+    let (Some(following), Some(system)) = (following, state.system_id) else {
+        return Ok(());
+    };
+    let deadline = Instant::now() + RESTART;
+    let others = loop {
+        let others = service.server.probe_site(following.site.clone()).await;
+        if !handover::may_be_restarting(&others) || Instant::now() >= deadline {
+            break others;
+        }
+        tokio::time::sleep(POLL).await;
+    };
+    let view = service.overview.view();
+    let is_running = |node| {
+        service
+            .overview
+            .report_age(node)
+            .is_some_and(|age| age <= TARGET_MAX_AGE)
+    };
+    let positions = || {
+        state
+            .data_members()
+            .filter_map(|(node, _)| Some((position(&view, node)?, node)))
+    };
+    let candidates = positions().filter(|(_, node)| {
+        let excluded = state.fenced.contains_key(node) || state.maintenance.contains(node);
+        is_running(*node) && !excluded
+    });
+    // As in the coordinator: the receiving node is promoted if tags hold back all nodes.
+    let best = candidates
+        .filter(|(_, node)| state.held_back(*node).is_none() || state.creator == Some(*node))
+        .max_by_key(|(at, node)| (state.held_back(*node).is_none(), *at));
+    let Some((ours, _)) = best.filter(|_| !others.is_empty()) else {
+        return Err(conflict(
+            "site-not-ready",
+            "could not compare the two sites: no eligible node of this cluster has a running standby and a current agent",
+            "Check the nodes with \"pgctl list\".",
+        ));
+    };
+    let mut verdict = handover::may_promote(system, ours, &others);
+    if state.creator.is_some_and(is_running) && lead(state, &view).is_some_and(streams) {
+        verdict = Err(Obstacle::Primary(following.site.to_string()));
+    }
+    if let Some((theirs, node)) = positions().max().filter(|(at, _)| handover::is_behind(ours, *at)) {
+        let server = format!("node \"{}\"", state.name_of(node));
+        verdict = verdict.and(Err(Obstacle::MissingWal { server, theirs, ours }));
+    }
+    for (node, _) in state.data_members() {
+        let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
+        let unknown = pg.is_none_or(|pg| pg.strayed.is_none() && handover::has_unknown_wal(&pg.server));
+        if unknown && is_running(node) {
+            verdict = verdict.and(Err(Obstacle::UnknownPosition(state.name_of(node))));
+        }
+    }
+    verdict.map_err(|obstacle| match obstacle {
+        Obstacle::UnknownPosition(_) => conflict(
+            "site-not-ready",
+            obstacle.to_string(),
+            "Check the node with \"pgctl explain\", and retry when its server is running. \
+             To discard any transactions that only this node has, use --force.",
+        ),
+        Obstacle::MissingWal { .. } => conflict(
+            "site-lacks-wal",
+            obstacle.to_string(),
+            "Start the node that is ahead, or promote the other site and let this one catch up. \
+             To discard the missing transactions, use --force.",
+        ),
+        _ => conflict(
+            "other-site-serves",
+            obstacle.to_string(),
+            "Run \"pgctl site follow\" on the other cluster, or stop its agents and servers. \
+             To accept two primaries, use --force.",
+        ),
+    })
+}
+
+/// Before the primary stops: refuses unless the other site is keeping up, or has been promoted already.
+async fn check_successor(
+    service: &ControlService,
+    state: &ClusterState,
+    site: &OtherSite,
+) -> Result<(), Status> {
+    let view = service.overview.view();
+    // Without a running primary, no write downtime starts here. The verification afterward still applies.
+    let (Some(system), Some(ours)) = (
+        state.system_id,
+        state.holder.and_then(|node| position(&view, node)),
+    ) else {
+        return Ok(());
+    };
+    let deadline = Instant::now() + CATCH_UP;
+    loop {
+        let others = service.server.probe_site(site.clone()).await;
+        match handover::has_received(system, ours, &others) {
+            Ok(()) => return Ok(()),
+            Err(_) if handover::has_primary(system, &others) => return Ok(()),
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL).await,
+            Err(obstacle) => {
+                return Err(conflict(
+                    "other-site-not-ready",
+                    obstacle.to_string(),
+                    "The primary is still running. Check \"pgctl site status\" on the other cluster, and that its \
+                     pg_hba.conf accepts replication from this site. To stop writes here regardless, use --force.",
+                ));
+            }
+        }
+    }
+}
+
+/// After the primary has stopped: proves that the other site has all of its WAL.
+async fn verify_handover(
+    service: &ControlService,
+    state: &ClusterState,
+    site: OtherSite,
+) -> Result<(), Status> {
+    let incomplete = |why: String| {
+        conflict(
+            "handover-incomplete",
+            format!("could not verify that the other site has all commits: {why}"),
+            "Neither site accepts writes. Run \"pgctl site promote\" on this cluster to resume writes here.",
+        )
+    };
+    let others = service.server.probe_site(site).await;
+    if state
+        .system_id
+        .is_some_and(|system| handover::has_primary(system, &others))
+    {
+        return Ok(());
+    }
+    let view = service.overview.view();
+    // Only as a standby does the former primary report the final end of its WAL.
+    let former_primary = || match &view
+        .reports
+        .get(&state.history.back()?.holder)?
+        .1
+        .pg
+        .as_ref()?
+        .server
+    {
+        Server::Standby(standby) => Some(standby.position),
+        _ => None,
+    };
+    match state.system_id.zip(former_primary()) {
+        Some((system, end)) => {
+            handover::has_received(system, end, &others).map_err(|why| incomplete(why.to_string()))
+        }
+        None => Err(incomplete(
+            "the former primary has not restarted as a standby".to_owned(),
+        )),
+    }
+}
+
+fn streams(standby: &StandbyView) -> bool {
+    standby
+        .receiver
+        .as_ref()
+        .is_some_and(|receiver| receiver.streaming)
+}
+
+/// The standby that receives from the other site.
+fn lead<'a>(state: &ClusterState, view: &'a ClusterView) -> Option<&'a StandbyView> {
+    let (_, report) = view.reports.get(&state.creator?)?;
+    match &report.pg.as_ref()?.server {
+        Server::Standby(standby) => Some(standby),
+        _ => None,
+    }
+}
+
+pub(super) fn describe(state: &ClusterState, view: &ClusterView) -> Option<wire::Site> {
+    let following = state.following.as_ref()?;
+    let lead = lead(state, view);
+    Some(wire::Site {
+        follows: following.site.to_string(),
+        phase: following.phase.name().to_owned(),
+        lead: state.creator.map(|node| state.name_of(node)).unwrap_or_default(),
+        streams: lead.is_some_and(streams),
+        lsn: lead
+            .map(|standby| standby.position.lsn.to_string())
+            .unwrap_or_default(),
+        replay_age_ms: lead.and_then(|standby| standby.replay_age_ms),
+    })
+}

@@ -1,0 +1,60 @@
+//! Delays the reply to a command until its effect is visible to the next command, at any agent.
+//!
+//! The waits are bounded and cannot fail: the change is committed, and a node that is down applies it when it returns.
+
+use agent_core::ids::NodeId;
+use agent_core::view::{Progress, Server};
+use agent_ports::{Consensus, Overview};
+use std::time::Duration;
+
+/// Together with the time to commit, this stays below the default timeout of `pgctl`.
+const VISIBLE_TIMEOUT: Duration = Duration::from_secs(4);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(10);
+
+/// Waits until every running node has acted on all that this node has applied, and has the others' reports of that.
+pub(super) async fn wait_until_visible(consensus: &dyn Consensus, overview: &dyn Overview) {
+    let index = consensus.applied_index();
+    poll(VISIBLE_TIMEOUT, || {
+        visible_index(consensus, overview).is_none_or(|visible| visible >= index)
+    })
+    .await;
+}
+
+/// The log index up to which that is true; `None` if no node reports its progress.
+pub(super) fn visible_index(consensus: &dyn Consensus, overview: &dyn Overview) -> Option<u64> {
+    let state = consensus.state();
+    state
+        .members
+        .keys()
+        .filter_map(|node| Some(progress(overview, *node)?.visible))
+        .min()
+}
+
+/// After a switchover: waits until the former primary streams from the new one, so that it can be the next target.
+pub(super) async fn wait_until_rejoined(consensus: &dyn Consensus, overview: &dyn Overview, node: NodeId) {
+    poll(REJOIN_TIMEOUT, || {
+        let (state, view) = (consensus.state(), overview.view());
+        let server = |node| Some(&view.reports.get(&node)?.1.pg.as_ref()?.server);
+        let receives = matches!(server(node), Some(Server::Standby(standby))
+            if standby.position.timeline == state.timeline && standby.receiver.as_ref().is_some_and(|it| it.streaming));
+        let stays_down = state.pause.is_some() || state.fenced.contains_key(&node) || progress(overview, node).is_none();
+        stays_down || (receives && state.sync.len() == 1)
+    })
+    .await;
+}
+
+/// `None` for a node that is silent, or whose agent is too old to report its progress.
+fn progress(overview: &dyn Overview, node: NodeId) -> Option<Progress> {
+    overview
+        .report_age(node)
+        .filter(|age| *age <= Progress::MAX_AGE)?;
+    overview.view().reports.get(&node)?.1.progress
+}
+
+async fn poll(timeout: Duration, done: impl Fn() -> bool) {
+    let deadline = tokio::time::Instant::now() + timeout;
+    while !done() && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,516 @@
+//! Base backups: one at a time, told of to whoever asks.
+
+use super::Archive;
+use super::awaited_wal::{self, Awaited};
+use super::increments::{self, Base, Extent};
+use agent_core::units::Size;
+use agent_ports::ArchiveStream;
+use agent_ports::SourceFacts;
+use agent_ports::wall_time::stamp;
+use futures::future::BoxFuture;
+use proto::archive::archive_client::ArchiveClient;
+use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
+use repository::{BackupFacts, BackupWriter, Catalogue, Line, Repository, take_up};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tonic::transport::Endpoint;
+
+/// How often progress is told.
+const TELL: Duration = Duration::from_millis(250);
+/// How long archiving may get no closer to a finished backup's end before the backup is reported as incomplete.
+const WAL_STALL: Duration = Duration::from_secs(300);
+/// The segment with the backup's end is closed after this long, if it did not fill by itself.
+const SWITCH_AFTER: Duration = Duration::from_secs(1);
+const LOOK_SOONEST: Duration = Duration::from_millis(200);
+/// A look lists the repository: each one is as long after the last as there were, up to the longest.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const LOOK_LONGEST: Duration = Duration::from_secs(10);
+
+/// The backup that is under way or was last.
+#[derive(Default)]
+pub(super) struct Desk {
+    current: Mutex<Option<(String, watch::Receiver<BackupProgress>)>>,
+}
+
+/// Why a backup cannot begin.
+pub(super) struct Busy {
+    pub id: String,
+}
+
+impl Desk {
+    /// The progress of backup `id`, which `begin` begins if it is not known.
+    pub(super) fn join_or_begin(
+        &self,
+        id: &str,
+        begin: impl FnOnce() -> watch::Receiver<BackupProgress>,
+    ) -> Result<watch::Receiver<BackupProgress>, Busy> {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((known, progress)) = current.as_ref() {
+            if known == id {
+                return Ok(progress.clone());
+            }
+            if progress.borrow().outcome.is_none() && progress.has_changed().is_ok() {
+                return Err(Busy { id: known.clone() });
+            }
+        }
+        let progress = begin();
+        *current = Some((id.to_owned(), progress.clone()));
+        Ok(progress)
+    }
+}
+
+/// Asks the cluster whether a claim still stands.
+pub(super) type Seal = Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// What is different about a backup that the cluster has ordered.
+pub(super) struct Claimed {
+    /// Earlier attempts for the same due time: if one of them was finished after all, that is the backup.
+    pub earlier: Vec<String>,
+    pub extent: Extent,
+    pub seal: Seal,
+}
+
+/// Takes a backup that the cluster has ordered; says what came of it. Dropping it breaks it off.
+pub(super) async fn claimed(
+    archive: Arc<Archive>,
+    id: String,
+    max_rate_kb: Option<u32>,
+    claimed: Claimed,
+) -> Result<String, String> {
+    let (tell, told) = watch::channel(BackupProgress {
+        phase: "copying".to_owned(),
+        ..BackupProgress::default()
+    });
+    archive
+        .backups
+        .join_or_begin(&id, || told)
+        .map_err(|Busy { id }| format!("backup \"{id}\" is already running on this node"))?;
+    let job = Job {
+        archive,
+        id,
+        tell,
+        begun: Instant::now(),
+        extent: claimed.extent.clone(),
+        full_because: OnceLock::new(),
+        claimed: Some(claimed),
+    };
+    let outcome = job.run(max_rate_kb).await;
+    let said = match &outcome {
+        Ok(entry) => Ok(format!(
+            "{}{} ({} stored), {} to {} on timeline {}",
+            job.sort(entry),
+            Size(entry.bytes),
+            Size(entry.stored_bytes),
+            entry.start,
+            entry.stop,
+            entry.timeline
+        )),
+        Err(error) => Err(error.clone()),
+    };
+    job.end(outcome);
+    said
+}
+
+/// Takes a backup and tells of it.
+pub(super) fn begin(
+    archive: &Arc<Archive>,
+    id: &str,
+    max_rate_kb: Option<u32>,
+    incremental: bool,
+) -> watch::Receiver<BackupProgress> {
+    let (tell, told) = watch::channel(BackupProgress {
+        phase: "copying".to_owned(),
+        ..BackupProgress::default()
+    });
+    let (archive, id) = (Arc::clone(archive), id.to_owned());
+    let Some(runtime) = archive.runtime.handle().cloned() else {
+        return told;
+    };
+    runtime.spawn(async move {
+        let job = Job {
+            archive,
+            id,
+            tell,
+            begun: Instant::now(),
+            extent: match incremental {
+                true => Extent::Changes {
+                    chain_max: usize::MAX,
+                },
+                false => Extent::Full(None),
+            },
+            full_because: OnceLock::new(),
+            claimed: None,
+        };
+        let outcome = job.run(max_rate_kb).await;
+        job.end(outcome);
+    });
+    told
+}
+
+struct Job {
+    archive: Arc<Archive>,
+    id: String,
+    tell: watch::Sender<BackupProgress>,
+    begun: Instant,
+    extent: Extent,
+    /// Why everything was copied, where an increment could have been expected.
+    full_because: OnceLock<String>,
+    /// `None` for one that an operator asked for.
+    claimed: Option<Claimed>,
+}
+
+impl Job {
+    fn tell(&self, change: impl FnOnce(&mut BackupProgress)) {
+        self.tell.send_modify(|progress| {
+            progress.elapsed_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+            change(progress);
+        });
+    }
+
+    async fn run(&self, max_rate_kb: Option<u32>) -> Result<Catalogue, String> {
+        let facts = self.archive.source.facts().await?;
+        let line = Line::new(&self.archive.config.cluster, facts.system_id);
+        let repositories = self
+            .archive
+            .doors
+            .plain(&line)
+            .await
+            .map_err(|error| error.to_string())?;
+        let entry = match self.finished_before(&repositories, &line).await? {
+            Some(entry) => entry,
+            None => {
+                tracing::info!(backup = self.id, standby = facts.standby, "starting base backup");
+                self.copy(&repositories, &line, facts, max_rate_kb).await?
+            }
+        };
+        self.tell(|progress| "waiting-for-wal".clone_into(&mut progress.phase));
+        self.wait_for_wal(&repositories, &line, &entry).await?;
+        Ok(entry)
+    }
+
+    /// The backup of an earlier attempt, whose node was lost after it had written all of it, be it into one repository only.
+    async fn finished_before(
+        &self,
+        repositories: &[Repository],
+        line: &Line,
+    ) -> Result<Option<Catalogue>, String> {
+        let earlier = self.claimed.as_ref().map(|claimed| claimed.earlier.clone());
+        let mut earlier = earlier.unwrap_or_default();
+        while !earlier.is_empty() {
+            let found = take_up(repositories, line, &earlier)
+                .await
+                .map_err(|error| error.to_string())?;
+            let Some(entry) = found else { break };
+            match self.look(repositories, line, &entry).await? {
+                Awaited::Never(why) => {
+                    tracing::info!(
+                        backup = entry.id,
+                        why,
+                        "cannot resume the previous backup attempt"
+                    );
+                    earlier.retain(|id| *id != entry.id);
+                }
+                Awaited::There | Awaited::Missing { .. } => return Ok(Some(entry)),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn look(
+        &self,
+        repositories: &[Repository],
+        line: &Line,
+        entry: &Catalogue,
+    ) -> Result<Awaited, String> {
+        let sight = (self.archive.sight)();
+        let looked = awaited_wal::look(repositories, line, entry, &sight, stamp()).await;
+        looked.map_err(|error| error.to_string())
+    }
+
+    async fn copy(
+        &self,
+        repositories: &[Repository],
+        line: &Line,
+        facts: SourceFacts,
+        max_rate_kb: Option<u32>,
+    ) -> Result<Catalogue, String> {
+        let base = self.base(repositories, line, &facts).await?;
+        let parent = base.as_ref().map(|base| base.id.clone());
+        let standby = facts.standby;
+        if standby && facts.new_tablespaces {
+            self.begin_behind_tablespaces().await?;
+        }
+        let facts = BackupFacts {
+            id: self.id.clone(),
+            line: line.clone(),
+            system_id: facts.system_id,
+            node: self.archive.config.node.clone(),
+            from_standby: facts.standby,
+            server_version: facts.server_version,
+            segment_bytes: facts.segment_bytes,
+            begun_ms: now_ms(),
+            parent,
+        };
+        let mut writer = BackupWriter::begin(repositories, facts)
+            .await
+            .map_err(|error| error.to_string())?;
+        let (mut stream, mut next) = self.begin_copy(max_rate_kb, base, standby).await?;
+        let mut told = Instant::now();
+        while let Some(piece) = next {
+            if let Err(error) = writer.write(&piece).await {
+                return Err(error.to_string());
+            }
+            if told.elapsed() >= TELL {
+                told = Instant::now();
+                let done = writer.progress();
+                self.tell(|progress| {
+                    progress.bytes = done.bytes;
+                    progress.stored_bytes = done.stored_bytes;
+                });
+            }
+            next = stream.next().await?;
+        }
+        if let Some(claimed) = &self.claimed {
+            (claimed.seal)().await?;
+        }
+        let entry = writer.finish(now_ms()).await.map_err(|error| error.to_string())?;
+        self.tell(|progress| {
+            progress.bytes = entry.bytes;
+            progress.stored_bytes = entry.stored_bytes;
+        });
+        Ok(entry)
+    }
+
+    /// Who recovers from a backup that began before a tablespace was made makes it again, at its old place, wherever it was
+    /// restored to. On a standby a backup begins with the last restartpoint.
+    async fn begin_behind_tablespaces(&self) -> Result<(), String> {
+        tracing::info!(
+            backup = self.id,
+            "requesting a checkpoint before the backup because of a new tablespace"
+        );
+        if let Err(error) = self.switch_wal(true).await {
+            tracing::warn!(error, "could not run a checkpoint on the primary");
+        }
+        tokio::time::sleep(increments::REPLAY).await;
+        self.archive.source.checkpoint().await
+    }
+
+    /// What an increment begins with; nothing where a full backup is to be taken.
+    async fn base(
+        &self,
+        repositories: &[Repository],
+        line: &Line,
+        facts: &SourceFacts,
+    ) -> Result<Option<Base>, String> {
+        let chain_max = match self.extent {
+            Extent::Changes { chain_max } => chain_max,
+            Extent::Full(why) => {
+                if let Some(why) = why {
+                    self.is_full_because(why.to_owned());
+                }
+                return Ok(None);
+            }
+        };
+        let timeline = (self.archive.sight)().timeline;
+        let found = increments::base(repositories, line, facts.server_version, timeline, chain_max).await;
+        match found.map_err(|error| error.to_string())? {
+            Ok(base) => {
+                tracing::info!(backup = self.id, of = base.id, "taking an incremental backup");
+                Ok(Some(base))
+            }
+            Err(why) => {
+                self.is_full_because(why);
+                Ok(None)
+            }
+        }
+    }
+
+    fn is_full_because(&self, why: String) {
+        tracing::info!(backup = self.id, why, "taking a full backup");
+        self.tell(|progress| progress.message = format!("full backup: {why}"));
+        // It is decided once.
+        let _ = self.full_because.set(why);
+    }
+
+    /// For the event: what sort of backup it is, where there are two.
+    fn sort(&self, entry: &Catalogue) -> String {
+        match (&entry.parent, self.full_because.get()) {
+            (Some(parent), _) => format!("incremental backup based on {parent}, "),
+            (None, Some(why)) => format!("full backup ({why}), "),
+            (None, None) => String::new(),
+        }
+    }
+
+    /// Begins the copy, and gives its first bytes. An increment that is taken on a standby needs a restartpoint after the
+    /// backup before; there may be none on an idle cluster, and then one is made.
+    async fn begin_copy(
+        &self,
+        max_rate_kb: Option<u32>,
+        base: Option<Base>,
+        standby: bool,
+    ) -> Result<(Box<dyn ArchiveStream>, Option<Vec<u8>>), String> {
+        let source = &self.archive.source;
+        let mut tries = 0;
+        loop {
+            let since = base.as_ref().map(|base| base.manifest.clone());
+            let mut stream = source.stream(max_rate_kb, since).await?;
+            let why = match stream.next().await {
+                Ok(first) => return Ok((stream, first)),
+                Err(why) if base.is_none() || tries >= increments::TRIES => return Err(why),
+                Err(why) => why,
+            };
+            tries += 1;
+            tracing::info!(
+                backup = self.id,
+                why,
+                "could not start incremental backup; requesting a checkpoint"
+            );
+            if standby && let Err(error) = self.switch_wal(true).await {
+                tracing::info!(error, "could not run a checkpoint on the primary");
+            }
+            tokio::time::sleep(increments::REPLAY).await;
+            source.checkpoint().await?;
+        }
+    }
+
+    /// A backup is of use only with the WAL up to its end, in every repository.
+    async fn wait_for_wal(
+        &self,
+        repositories: &[Repository],
+        line: &Line,
+        entry: &Catalogue,
+    ) -> Result<(), String> {
+        let begun = Instant::now();
+        let (mut seen, mut advanced) = (None, begun);
+        let mut switched = false;
+        let mut pause = LOOK_AGAIN;
+        let mut archived = self.archive.pusher.archived();
+        loop {
+            archived.borrow_and_update();
+            let (repository, hole) = match self.look(repositories, line, entry).await? {
+                Awaited::There => return Ok(()),
+                Awaited::Missing {
+                    repository,
+                    hole,
+                    stored,
+                } => {
+                    if seen.replace(stored) != Some(stored) {
+                        advanced = Instant::now();
+                    }
+                    (repository, hole)
+                }
+                // The next one must not wait behind it.
+                Awaited::Never(why) => {
+                    let next = match self.claimed {
+                        Some(_) => "a new backup will be taken automatically",
+                        None => "take a new backup",
+                    };
+                    return Err(format!(
+                        "backup \"{}\" can never be restored: {why}; {next}",
+                        entry.id
+                    ));
+                }
+            };
+            // One that was ordered stays with its node: another attempt would copy everything again.
+            if advanced.elapsed() >= WAL_STALL && self.claimed.is_none() {
+                return Err(format!(
+                    "backup data is stored, but required WAL segments {} to {} are not archived in \
+                     repository \"{repository}\". The backup becomes complete when they are archived. See \
+                     \"pgctl wal status\".",
+                    hole.first, hole.last
+                ));
+            }
+            if !switched && begun.elapsed() >= SWITCH_AFTER {
+                switched = true;
+                if let Err(error) = self.switch_wal(false).await {
+                    tracing::info!(
+                        error,
+                        "could not switch WAL on the primary; waiting for the segment to be archived"
+                    );
+                }
+            }
+            self.tell(|progress| {
+                progress.message = format!("{} to {} in {repository}", hole.first, hole.last)
+            });
+            // This node archives too, and knows at once what it has archived. Each look lists the repository.
+            tokio::time::sleep(LOOK_SOONEST).await;
+            let told = tokio::time::timeout(pause, archived.changed()).await;
+            if matches!(told, Ok(Err(_))) {
+                tokio::time::sleep(pause).await;
+            }
+            pause = (pause + LOOK_AGAIN).min(LOOK_LONGEST);
+        }
+    }
+
+    /// Has the primary close its segment.
+    async fn switch_wal(&self, checkpoint: bool) -> Result<(), String> {
+        let sight = (self.archive.sight)();
+        if sight.holds {
+            if checkpoint {
+                self.archive.source.checkpoint().await?;
+            }
+            self.archive.source.switch_wal().await?;
+            return Ok(());
+        }
+        let holder = sight.holder.ok_or("there is no primary")?;
+        let endpoint =
+            Endpoint::from_shared(format!("http://{holder}")).map_err(|error| error.to_string())?;
+        let endpoint = endpoint
+            .connect_timeout(Duration::from_secs(2))
+            .http2_keep_alive_interval(Duration::from_secs(10))
+            .timeout(if checkpoint {
+                increments::CHECKPOINT_WITHIN
+            } else {
+                Duration::from_secs(5)
+            });
+        let connected = self.archive.config.connector.connect(&endpoint).await;
+        let channel = connected.map_err(|error| format!("{holder}: {error}"))?;
+        let asked = ArchiveClient::new(channel)
+            .switch_wal(SwitchWalRequest { checkpoint })
+            .await;
+        asked.map(|_| ()).map_err(|status| status.message().to_owned())
+    }
+
+    fn end(&self, outcome: Result<Catalogue, String>) {
+        let node = self.archive.config.node.clone();
+        self.tell(|progress| match outcome {
+            Ok(entry) => {
+                tracing::info!(
+                    backup = self.id,
+                    bytes = entry.bytes,
+                    stored = entry.stored_bytes,
+                    "base backup completed"
+                );
+                "done".clone_into(&mut progress.phase);
+                progress.message = String::new();
+                progress.outcome = Some(BackupOutcome {
+                    succeeded: true,
+                    id: entry.id,
+                    node,
+                    timeline: entry.timeline.0,
+                    start_lsn: entry.start.to_string(),
+                    stop_lsn: entry.stop.to_string(),
+                    bytes: entry.bytes,
+                    stored_bytes: entry.stored_bytes,
+                    parent: entry.parent.unwrap_or_default(),
+                });
+            }
+            Err(error) => {
+                tracing::error!(backup = self.id, error, "base backup failed");
+                "failed".clone_into(&mut progress.phase);
+                progress.message = error;
+                progress.outcome = Some(BackupOutcome {
+                    succeeded: false,
+                    id: self.id.clone(),
+                    node,
+                    ..BackupOutcome::default()
+                });
+            }
+        });
+    }
+}
+
+fn now_ms() -> i64 {
+    i64::try_from(stamp().0).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,481 @@
+//! A drill: a backup is restored into scratch space, recovered, looked at, and thrown away. What was found is kept in the
+//! repository.
+
+use super::drill_choice::{Which, choose, in_turn};
+use super::in_place::free_bytes;
+use super::scratch::{self, PORT, Scratch};
+use super::scratch_server::{Server, Wal, recovered};
+use super::{Archive, command};
+use agent_core::cluster::{ClusterState, Drilled, DutyKind};
+use agent_core::pg::Lsn;
+use agent_core::time::WallTime;
+use agent_core::units::{Size, Span};
+use agent_ports::wall_time::stamp;
+use repository::{
+    Inventory, Line, Plan, RecoveryOrder, Repository, Target, backups, chain, inventory, restore_into,
+    show_time, sizes,
+};
+use serde::Serialize;
+use std::fmt::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::OwnedMutexGuard;
+
+/// Room that stays free on the volume, bytes.
+const SPARE: u64 = 1 << 30;
+/// How long one may wait until another one is over and its files are gone.
+const TURN_WITHIN: Duration = Duration::from_secs(60);
+const ORDER: &str = "pgctl.recovery.json";
+/// What a restored server must not have of the one that was copied.
+const LEFT_OUT: [&str; 4] = [
+    "standby.signal",
+    "recovery.signal",
+    "postmaster.pid",
+    "pgctl.pass",
+];
+
+/// What was found. The operator's proof that a backup can be restored.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct Evidence {
+    pub id: String,
+    pub node: String,
+    pub succeeded: bool,
+    /// Why not.
+    pub error: String,
+    pub repository: String,
+    /// `newest` or `older`.
+    pub which: String,
+    pub backup: String,
+    pub timeline: u32,
+    /// Empty: the end of the archive.
+    pub target_lsn: String,
+    pub reached_lsn: String,
+    /// It had to be reached.
+    pub expected_lsn: String,
+    pub began_unix_ms: u64,
+    pub restore_ms: u64,
+    pub recovery_ms: u64,
+    pub checks_ms: u64,
+    pub files: u64,
+    pub bytes: u64,
+    pub wal_segments: u64,
+    /// Of pg_verifybackup and pg_amcheck: ok, or why they did not run.
+    pub verified: String,
+    pub amcheck: String,
+    /// The newest epoch of which there is a row, and when that was written, by the primary's clock.
+    pub newest_epoch: String,
+    pub newest_epoch_at: String,
+    /// The newest row of the primary's own commits, one each second; ms since 1970, by its clock.
+    pub canary_unix_ms: Option<u64>,
+    /// The newest commit of all that was replayed, or that row.
+    pub reached_unix_ms: Option<u64>,
+    /// What the operator's own query gave, row by row.
+    pub query_rows: Vec<String>,
+}
+
+/// By the schedule: the newest one to the end of the archive, then an older one to a point on the way, out of the repository whose
+/// turn it is. Says what was found.
+pub(super) async fn scheduled(
+    archive: &Arc<Archive>,
+    id: &str,
+    turn: Vec<String>,
+) -> Result<(String, Vec<Drilled>), String> {
+    let newest = run(archive, id, Which::Newest, &turn, |_| ()).await.outcome()?;
+    // There may be room for one only: the first is removed before the second is looked at.
+    drop(archive.drilling.lock().await);
+    let same = [newest.repository.clone()];
+    let id = format!("{id}-older");
+    let older = run(archive, &id, Which::Older, &same, |_| ()).await.outcome()?;
+    let said = format!("{}; {}", newest.in_words(), older.in_words());
+    Ok((said, vec![newest.drilled(), older.drilled()]))
+}
+
+/// The repositories, that one first whose turn it is: the one after that of the last drill that came off. One that fails keeps its
+/// turn, so that the others' success does not hide it.
+pub(super) fn turn(archive: &Archive, state: &ClusterState) -> Vec<String> {
+    let last = state.duties.last_done.get(&DutyKind::Drill);
+    let last = last.and_then(|record| record.drilled.last());
+    let names = archive.config.repositories.iter().map(|it| it.name.clone());
+    in_turn(names.collect(), last.map(|last| last.repository.as_str()))
+}
+
+/// Holds a drill, out of the first of these repositories that can be used. It does not fail: what went wrong is among the evidence.
+pub(super) async fn run(
+    archive: &Arc<Archive>,
+    id: &str,
+    which: Which,
+    repositories: &[String],
+    tell: impl Fn(&str),
+) -> Evidence {
+    let mut evidence = Evidence {
+        id: id.to_owned(),
+        node: archive.config.node.clone(),
+        which: which.name().to_owned(),
+        began_unix_ms: stamp().0,
+        ..Evidence::default()
+    };
+    let waiting = Arc::clone(&archive.drilling).lock_owned();
+    let Ok(alone) = tokio::time::timeout(TURN_WITHIN, waiting).await else {
+        "another restore drill is running on this node".clone_into(&mut evidence.error);
+        return evidence;
+    };
+    let mut kept_in = None;
+    let outcome = hold(
+        archive,
+        which,
+        repositories,
+        alone,
+        &mut evidence,
+        &mut kept_in,
+        tell,
+    )
+    .await;
+    evidence.succeeded = outcome.is_ok();
+    evidence.error = outcome.err().unwrap_or_default();
+    if let Some((repository, line)) = kept_in {
+        let kept = serde_json::to_vec_pretty(&evidence).map_err(|error| error.to_string());
+        let kept = match kept {
+            Ok(json) => repository
+                .keep_evidence(&line, id, json)
+                .await
+                .map_err(|error| error.to_string()),
+            Err(error) => Err(error),
+        };
+        if let Err(error) = kept {
+            tracing::warn!(error, "could not save the restore drill result in the repository");
+        }
+    }
+    tracing::info!(
+        drill = id,
+        succeeded = evidence.succeeded,
+        error = evidence.error,
+        "restore drill finished"
+    );
+    evidence
+}
+
+impl Evidence {
+    fn outcome(self) -> Result<Evidence, String> {
+        if self.succeeded {
+            return Ok(self);
+        }
+        let backup = match self.backup.as_str() {
+            "" => String::new(),
+            id => format!(" {id}"),
+        };
+        let repository = match self.repository.as_str() {
+            "" => String::new(),
+            name => format!(" in {name}"),
+        };
+        let Evidence { which, error, .. } = &self;
+        Err(format!("the {which} backup{backup}{repository}: {error}"))
+    }
+
+    /// What the cluster keeps of it.
+    pub(super) fn drilled(&self) -> Drilled {
+        Drilled {
+            repository: self.repository.clone(),
+            which: self.which.clone(),
+            backup: self.backup.clone(),
+            reached: self.reached_unix_ms.map(WallTime),
+        }
+    }
+
+    pub(super) fn in_words(&self) -> String {
+        let until = self.reached_unix_ms.and_then(|at| i64::try_from(at).ok());
+        let until = until.map_or_else(String::new, |at| format!(" ({})", show_time(at)));
+        format!(
+            "the {} backup {} of {} restored in {} and recovered in {} to {}{until} on timeline {}; \
+             pg_verifybackup: {}; pg_amcheck: {}",
+            self.which,
+            self.backup,
+            self.repository,
+            Span(Duration::from_millis(self.restore_ms)),
+            Span(Duration::from_millis(self.recovery_ms)),
+            self.reached_lsn,
+            self.timeline,
+            self.verified,
+            self.amcheck
+        )
+    }
+}
+
+async fn hold(
+    archive: &Arc<Archive>,
+    which: Which,
+    wanted: &[String],
+    alone: OwnedMutexGuard<()>,
+    evidence: &mut Evidence,
+    kept_in: &mut Option<(Repository, Line)>,
+    tell: impl Fn(&str),
+) -> Result<(), String> {
+    let said = |error: repository::Error| error.to_string();
+    let (system_id, _) = archive
+        .source
+        .identity()
+        .ok_or("this node has no data directory yet")?;
+    let line = Line::new(&archive.config.cluster, system_id);
+    let (usable, trouble) = archive.doors.usable(&line).await;
+    let mut usable = usable.into_iter().map(|opened| opened.plain).collect::<Vec<_>>();
+    usable.retain(|repository| wanted.iter().any(|name| name == repository.name()));
+    usable.sort_by_key(|repository| wanted.iter().position(|name| name == repository.name()));
+    let repository = match (usable.into_iter().next(), trouble) {
+        (Some(repository), _) => repository,
+        (None, Some(error)) => return Err(error.to_string()),
+        (None, None) => return Err("no repository is available".to_owned()),
+    };
+    repository.name().clone_into(&mut evidence.repository);
+    *kept_in = Some((repository.clone(), line.clone()));
+    let there = inventory(&repository, &line).await.map_err(said)?;
+    let entries = backups(&repository, &line).await.map_err(said)?;
+    let (plan, expected) = choose(&entries, &there, which, rand::random_range)?;
+    let entry = entries.iter().find(|entry| entry.id == plan.backup);
+    let entry = entry.ok_or("the backup in the restore plan does not exist")?;
+    evidence.backup.clone_from(&entry.id);
+    evidence.timeline = plan.timeline.0;
+    evidence.wal_segments = plan.segments;
+    evidence.expected_lsn = expected.to_string();
+    if let Target::Lsn(lsn) = &plan.target {
+        evidence.target_lsn = lsn.to_string();
+    }
+    let mut scratch = Scratch::make(&archive.config, archive.source.superuser(), alone)?;
+    let parts = chain(&entries, &entry.id).ok_or("a parent of the incremental backup is missing")?;
+    let bytes = parts.iter().map(|part| part.bytes).sum();
+    check_room(&scratch.data(), bytes, &plan, &there)?;
+    let places = scratch.places(&sizes(&parts).1)?;
+    tell("restoring");
+    let begun = Instant::now();
+    let unpacked = restore_into(&repository, entry, &scratch.data(), &places, |_| (), |_| Ok(()))
+        .await
+        .map_err(said)?;
+    (evidence.files, evidence.bytes) = (unpacked.files, unpacked.bytes);
+    evidence.verified = verify(archive, &scratch.data()).await?;
+    evidence.restore_ms = ms(begun);
+    let order = RecoveryOrder {
+        throw_away: true,
+        ..RecoveryOrder::of(&plan, &repository, &line, &there)
+    };
+    configure(&scratch, &plan, &order)?;
+    let wal = Wal::serve(&scratch, order, repository)?;
+    tell("recovering");
+    let begun = Instant::now();
+    scratch.start(archive.source.as_ref())?;
+    let server = recovered(&mut scratch).await?;
+    evidence.recovery_ms = ms(begun);
+    drop(wal);
+    tell("checking");
+    let begun = Instant::now();
+    let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
+    evidence.reached_lsn.clone_from(&reached);
+    let lsn: Lsn = reached.parse().map_err(|_| format!("invalid LSN {reached:?}"))?;
+    if lsn < expected {
+        return Err(format!(
+            "recovery ended at {lsn}, before the required LSN {expected}"
+        ));
+    }
+    check_epoch(archive, &server, lsn, evidence).await?;
+    find_newest_commit(&server, evidence).await?;
+    evidence.amcheck = amcheck(archive, &scratch).await?;
+    let query = (archive.sight)().drill_sql;
+    if !query.is_empty() {
+        let server = Server::connect(&scratch, &(archive.sight)().drill_database).await?;
+        evidence.query_rows = server
+            .user_rows(&query)
+            .await
+            .map_err(|error| format!("drill_sql: {error}"))?;
+    }
+    evidence.checks_ms = ms(begun);
+    Ok(())
+}
+
+fn ms(begun: Instant) -> u64 {
+    u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+fn check_room(place: &Path, bytes: u64, plan: &Plan, there: &Inventory) -> Result<(), String> {
+    let free = free_bytes(place)?;
+    // Replayed WAL is recycled: what lies there at once is bounded.
+    let wal = plan.segments.saturating_mul(there.segment_bytes).min(SPARE);
+    let needed = bytes
+        .saturating_add(bytes / 5)
+        .saturating_add(wal)
+        .saturating_add(SPARE);
+    if free < needed {
+        return Err(format!(
+            "not enough free disk space on the volume of \"{}\": {} required, {} available",
+            place.display(),
+            Size(needed),
+            Size(free)
+        ));
+    }
+    Ok(())
+}
+
+/// The server's own look at the files against the backup's manifest.
+async fn verify(archive: &Archive, data: &Path) -> Result<String, String> {
+    let mut command = archive.source.at_low_priority("pg_verifybackup");
+    // The WAL is replayed in a moment, which looks at it harder.
+    command.arg("--no-parse-wal").arg("--quiet").arg(data);
+    match scratch::run(command).await? {
+        None => Ok("not installed".to_owned()),
+        Some((true, _)) => Ok("ok".to_owned()),
+        Some((false, said)) => Err(format!("pg_verifybackup: {}", said.trim())),
+    }
+}
+
+async fn amcheck(archive: &Archive, scratch: &Scratch) -> Result<String, String> {
+    let mut command = archive.source.at_low_priority("pg_amcheck");
+    command
+        .args(["--all", "--install-missing", "--no-password"])
+        .arg(format!("--username={}", scratch.superuser))
+        .arg(format!("--host={}", scratch.sockets().display()))
+        .arg(format!("--port={PORT}"));
+    match scratch::run(command).await? {
+        None => Ok("not installed".to_owned()),
+        Some((true, _)) => Ok("ok".to_owned()),
+        Some((false, said))
+            if said.contains("is not available") || said.contains("could not open extension control") =>
+        {
+            Ok("amcheck is not installed".to_owned())
+        }
+        Some((false, said)) => Err(format!("pg_amcheck: {}", said.trim())),
+    }
+}
+
+/// The row that each primary writes when it begins must be there, if its position was passed.
+async fn check_epoch(
+    archive: &Archive,
+    server: &Server,
+    reached: Lsn,
+    evidence: &mut Evidence,
+) -> Result<(), String> {
+    let sequence = |name: &str| format!("pg_sequence_last_value(to_regclass('pgctl.{name}'))");
+    let mut sources = format!(
+        "SELECT {} AS epoch, to_timestamp({} / 1e6) AS at",
+        sequence("epoch"),
+        sequence("epoch_unix_us")
+    );
+    // Versions 0.1 and 0.2 write a table.
+    let table = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.epochs') AND relkind = 'r'";
+    if server.value(table).await? == "1" {
+        sources.push_str(" UNION ALL SELECT epoch, at FROM pgctl.epochs");
+    }
+    let newest = format!(
+        "SELECT concat(epoch, ' ', at) FROM ({sources}) epochs WHERE epoch IS NOT NULL ORDER BY epoch DESC LIMIT 1"
+    );
+    let rows = server.rows(&newest).await?;
+    if rows.is_empty() {
+        return Ok(());
+    }
+    if let Some((epoch, at)) = rows.first().and_then(|row| row.split_once(' ')) {
+        evidence.newest_epoch = epoch.to_owned();
+        evidence.newest_epoch_at = at.to_owned();
+    }
+    let found: u64 = evidence.newest_epoch.parse().unwrap_or(0);
+    match (archive.sight)().promotion {
+        Some((epoch, lsn)) if lsn <= reached && found < epoch => Err(format!(
+            "the restored database has no record of epoch {epoch}, written before {lsn}; its latest \
+             epoch is {found}"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// How recent is what came out. The agent's probe of commits records the time each second on a primary, whatever clients do.
+async fn find_newest_commit(server: &Server, evidence: &mut Evidence) -> Result<(), String> {
+    // A view of that name could run somebody's functions.
+    let there = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
+    if server.value(there).await? == "1" {
+        let canary = "SELECT (extract(epoch FROM max(at)) * 1000)::bigint FROM pgctl.pulse";
+        evidence.canary_unix_ms = server.value(canary).await?.parse().ok();
+    }
+    let pulse = "SELECT concat(pg_sequence_last_value(to_regclass('pgctl.pulse_unix_us')) / 1000)";
+    evidence.canary_unix_ms = evidence
+        .canary_unix_ms
+        .max(server.value(pulse).await?.parse().ok());
+    let replayed = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
+    let replayed: Option<u64> = server.value(replayed).await?.parse().ok();
+    evidence.reached_unix_ms = replayed.max(evidence.canary_unix_ms);
+    Ok(())
+}
+
+fn configure(scratch: &Scratch, plan: &Plan, order: &RecoveryOrder) -> Result<(), String> {
+    let data = scratch.data();
+    for name in LEFT_OUT {
+        match os_account::remove_file(data.join(name)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(format!("{name}: {error}"));
+            }
+            _ => {}
+        }
+    }
+    let write = |name: &str, content: &[u8]| {
+        os_account::write(data.join(name), content).map_err(|error| format!("{name}: {error}"))
+    };
+    let json = serde_json::to_vec_pretty(order).map_err(|error| error.to_string())?;
+    write(ORDER, &json)?;
+    // Nobody else reaches the socket's folder.
+    write("pgctl-drill-hba.conf", b"local all all trust\n")?;
+    let restore = command::wal_commands(&scratch.sockets().join("wal"))?.exact;
+    let auto = os_account::read_to_string(data.join("postgresql.auto.conf")).unwrap_or_default();
+    let mut text: String = auto
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("recovery_target"))
+        .flat_map(|line| [line, "\n"])
+        .collect();
+    for (name, value) in settings(scratch, plan, restore) {
+        // Writing into a String cannot fail.
+        let _ = writeln!(text, "{name} = {}", pg_quote::setting(&value));
+    }
+    write("postgresql.auto.conf", text.as_bytes())?;
+    write("recovery.signal", b"")
+}
+
+/// The last word: no network, nothing that works by itself, little memory, and nothing that need survive a crash.
+fn settings(scratch: &Scratch, plan: &Plan, restore: String) -> Vec<(&'static str, String)> {
+    let text = str::to_owned;
+    let mut all = vec![
+        ("restore_command", restore),
+        ("recovery_target_timeline", plan.timeline.to_string()),
+        ("archive_mode", text("off")),
+        ("archive_command", String::new()),
+        ("primary_conninfo", String::new()),
+        ("primary_slot_name", String::new()),
+        ("synchronous_standby_names", String::new()),
+        ("cluster_name", text("drill")),
+        ("listen_addresses", String::new()),
+        ("port", PORT.to_string()),
+        ("unix_socket_directories", scratch.sockets().display().to_string()),
+        (
+            "hba_file",
+            scratch.data().join("pgctl-drill-hba.conf").display().to_string(),
+        ),
+        (
+            "ident_file",
+            scratch.data().join("pg_ident.conf").display().to_string(),
+        ),
+        ("ssl", text("off")),
+        ("logging_collector", text("off")),
+        ("log_destination", text("stderr")),
+        // What is loaded might do its work here as well: jobs, subscriptions.
+        ("shared_preload_libraries", String::new()),
+        ("session_preload_libraries", String::new()),
+        ("max_logical_replication_workers", text("0")),
+        ("autovacuum", text("off")),
+        ("shared_buffers", text("32MB")),
+        ("huge_pages", text("off")),
+        ("max_wal_size", text("1GB")),
+        ("fsync", text("off")),
+        ("full_page_writes", text("off")),
+    ];
+    match &plan.target {
+        Target::Immediate => all.push(("recovery_target", text("immediate"))),
+        Target::Lsn(lsn) => all.push(("recovery_target_lsn", lsn.to_string())),
+        Target::Latest | Target::Time(_) | Target::Xid(_) | Target::Name(_) => {}
+    }
+    if plan.target != Target::Latest {
+        all.push(("recovery_target_action", text("promote")));
+    }
+    all
+}

@@ -1,0 +1,112 @@
+//! Raft files written by released agents (`agent/tests/released`) are read completely and written back unchanged.
+
+use super::content::LogContent;
+use super::frame::{self, At, HEADER_LEN};
+use super::{LOG_FILE, SNAPSHOT_FILE, snapshot_file};
+use crate::types::{Payload, core_id};
+use crate::wire;
+use agent_core::cluster::ClusterState;
+use prost::Message;
+use proto::peer::{Batch, entry, record};
+use serde_json::Value;
+use std::path::Path;
+
+/// The fixture directories of 0b0d566 and 869b924.
+const RELEASES: [&str; 2] = ["../tests/released", "../tests/released/869b924"];
+
+fn fixture(release: &str, name: &str) -> Vec<u8> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(release).join(name);
+    std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+fn json(bytes: &[u8]) -> Value {
+    serde_json::from_slice(bytes).expect("JSON")
+}
+
+/// The commands in a log file, as they stand there.
+fn commands(log: &[u8]) -> Vec<Vec<u8>> {
+    let (mut found, mut offset) = (Vec::new(), HEADER_LEN);
+    while let At::Frame { contents, next } = frame::look(log, offset) {
+        for record in Batch::decode(contents).expect("a batch").records {
+            if let Some(record::Record::Entry(entry)) = record.record
+                && let Some(entry::Payload::Command(command)) = entry.payload
+            {
+                found.push(command);
+            }
+        }
+        offset = next;
+    }
+    found
+}
+
+#[test]
+fn every_command_of_a_released_log_is_read_and_nothing_of_it_is_lost() {
+    RELEASES.into_iter().for_each(check_log);
+}
+
+fn check_log(release: &str) {
+    let log = fixture(release, &format!("state/{LOG_FILE}"));
+    let commands = commands(&log);
+    assert!(commands.len() > 10, "only {}", commands.len());
+    for command in &commands {
+        let read = wire::command_in(command).expect("it is understood");
+        assert_eq!(json(&wire::to_json(&read)), json(command));
+    }
+    let (content, sound) = LogContent::read(&log, LOG_FILE).expect("it is whole");
+    assert_eq!((sound, content.purged), (log.len(), None));
+
+    let mut state = ClusterState::default();
+    for (index, entry) in content.entries {
+        match entry.payload {
+            Payload::Blank => {}
+            Payload::Normal(proposal) => drop(state.apply(&proposal.0)),
+            Payload::Membership(membership) => {
+                let sets = membership.get_joint_config().iter();
+                let sets: Vec<_> = sets
+                    .map(|set| set.iter().copied().map(core_id).collect())
+                    .collect();
+                state.apply_voters(index, &sets);
+            }
+        }
+    }
+    let told = json(&fixture(release, "status.json"));
+    assert_eq!(told["epoch"], state.epoch.0);
+    assert_eq!(told["timeline"], state.timeline.0);
+    assert_eq!(
+        told["holder"],
+        state.holder.map(|node| state.name_of(node)).expect("a holder")
+    );
+    assert_eq!(told["cluster_id"], state.cluster_id);
+    assert_eq!(
+        told["history"].as_array().map(Vec::len),
+        Some(state.history.len())
+    );
+    for (told, record) in told["history"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .zip(&state.history)
+    {
+        // The same checks pass. Their wording is that of the agent that applies the log.
+        let ids = |proof: &[String]| -> Vec<String> {
+            proof
+                .iter()
+                .map(|check| check.split_once(':').expect("an id").0.to_owned())
+                .collect()
+        };
+        let released: Vec<String> = serde_json::from_value(told["proof"].clone()).expect("a list of checks");
+        assert_eq!(ids(&released), ids(&record.proof));
+    }
+}
+
+#[test]
+fn the_state_in_a_released_snapshot_is_read_and_would_be_written_again_the_same() {
+    RELEASES.into_iter().for_each(check_snapshot);
+}
+
+fn check_snapshot(release: &str) {
+    let snapshot = snapshot_file::read(&fixture(release, SNAPSHOT_FILE), SNAPSHOT_FILE).expect("it is whole");
+    let state = wire::state_in(&snapshot.snapshot).expect("it is understood");
+    assert!(state.epoch.0 > 1 && state.members.len() == 3);
+    assert_eq!(json(&wire::to_json(&state)), json(&snapshot.snapshot));
+}

@@ -1,0 +1,132 @@
+//! Devices that are driven by HTTP/1.1: one call that orders, one that asks.
+
+use super::{Answer, DeviceError, Power, excerpt};
+use crate::{HttpCall, is_secret, load_ca_file};
+use agent_core::redact;
+use agent_core::units::Size;
+use anyhow::ensure;
+use reqwest::{Client, Method, redirect};
+use std::path::Path;
+use std::time::Duration;
+
+/// The longest answer that is read.
+const READ_AT_MOST: usize = 64 << 10;
+
+pub(super) async fn order(call: &HttpCall, deadline: Duration) -> Result<Answer, DeviceError> {
+    let (status, body) = within(call, &call.method, &call.url, "off", deadline).await?;
+    let output = told(call, status, &body);
+    if status == call.expect {
+        Ok(Answer {
+            power: None,
+            exit_code: None,
+            output,
+        })
+    } else {
+        Err(DeviceError::Failed {
+            device: redact::text(&call.url),
+            doing: "off",
+            how: format!("status {status} instead of {}", call.expect),
+            output,
+        })
+    }
+}
+
+pub(super) async fn ask(call: &HttpCall, deadline: Duration) -> Result<(Power, Answer), DeviceError> {
+    let (status, body) = within(call, "GET", &call.status_url, "status", deadline).await?;
+    let output = told(call, status, &body);
+    // A server that fails knows nothing of the machine, unless the operator says that this very status means "off".
+    if status != call.status_expect && status >= 400 {
+        return Err(DeviceError::Failed {
+            device: redact::text(&call.status_url),
+            doing: "status",
+            how: format!("status {status}"),
+            output,
+        });
+    }
+    let text = String::from_utf8_lossy(&body);
+    let says_so = call
+        .status_contains
+        .as_ref()
+        .is_none_or(|wanted| text.contains(wanted));
+    let power = if status == call.status_expect && says_so {
+        Power::Off
+    } else {
+        Power::On
+    };
+    let answer = Answer {
+        power: Some(power),
+        exit_code: None,
+        output,
+    };
+    Ok((power, answer))
+}
+
+fn told(call: &HttpCall, status: u16, body: &[u8]) -> String {
+    let secrets = call
+        .headers
+        .iter()
+        .filter(|(name, _)| is_secret(name))
+        .map(|(_, value)| value.as_str());
+    let body = excerpt::excerpt(body, secrets);
+    format!("HTTP {status} {body}").trim_end().to_owned()
+}
+
+async fn within(
+    call: &HttpCall,
+    method: &str,
+    url: &str,
+    doing: &'static str,
+    deadline: Duration,
+) -> Result<(u16, Vec<u8>), DeviceError> {
+    let answer = tokio::time::timeout(deadline, exchange(call, method, url)).await;
+    let answer = answer.map_err(|_| DeviceError::TooLate {
+        device: redact::text(url),
+        doing,
+        deadline,
+    })?;
+    answer.map_err(|error| DeviceError::Failed {
+        device: redact::text(url),
+        doing,
+        how: format!("{error:#}"),
+        output: String::new(),
+    })
+}
+
+async fn exchange(call: &HttpCall, method: &str, url: &str) -> anyhow::Result<(u16, Vec<u8>)> {
+    let (https, ca_file) = (url.starts_with("https://"), call.ca_file.clone());
+    let client = tokio::task::spawn_blocking(move || client(https, ca_file.as_deref())).await??;
+    let mut request = client.request(Method::from_bytes(method.as_bytes())?, url);
+    for (name, value) in &call.headers {
+        request = request.header(name, value);
+    }
+    let mut response = request.send().await.map_err(reqwest::Error::without_url)?;
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(reqwest::Error::without_url)? {
+        ensure!(
+            body.len() + chunk.len() <= READ_AT_MOST,
+            "response exceeds {}",
+            Size(READ_AT_MOST as u64)
+        );
+        body.extend_from_slice(&chunk);
+    }
+    Ok((response.status().as_u16(), body))
+}
+
+/// Reads the CA certificates from disk, so a replaced file takes effect with the next request.
+fn client(https: bool, ca_file: Option<&Path>) -> anyhow::Result<Client> {
+    // This fails only if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    // Only the configured device may receive the credentials or report that a machine is off.
+    let builder = Client::builder()
+        .no_proxy()
+        .redirect(redirect::Policy::none())
+        .http1_only();
+    let builder = match (https, ca_file) {
+        // Plain HTTP must also work on a machine without CA certificates.
+        (false, _) => builder.tls_certs_only([]),
+        (true, None) => builder,
+        // The default verifier rejects a self-signed certificate with CA:TRUE, which `openssl req -x509` creates.
+        (true, Some(file)) => builder.tls_backend_preconfigured(load_ca_file(file)?.https_config()),
+    };
+    Ok(builder.build()?)
+}

@@ -1,0 +1,168 @@
+//! What a base backup is read from: the server's own copy of its data directory, as one archive.
+
+use crate::backup::base_backup_stream::{BaseBackupStream, Wanted};
+use crate::processes::postmaster::set_oom_score;
+use crate::{Instance, PgError};
+use agent_core::pg::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
+use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
+use futures::future::BoxFuture;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::time::Duration;
+
+const SQL_WITHIN: Duration = Duration::from_secs(5);
+/// Gives a program the disk only when nobody else wants it.
+const IONICE: &str = "/usr/bin/ionice";
+/// The first version that sends all of its archives in one stream.
+const STREAMED_SINCE: u32 = 15;
+
+impl Instance {
+    async fn source_facts(&self) -> Result<SourceFacts, PgError> {
+        let control = self.existing_control()?;
+        let session = self.session(&[], SQL_WITHIN).await?;
+        let standby = session
+            .text(
+                "check whether the server is in recovery",
+                "SELECT pg_is_in_recovery()",
+                SQL_WITHIN,
+            )
+            .await?;
+        // By two clocks, perhaps: so a minute is added. The folder changes with each link in it.
+        let fresh = "SELECT EXISTS (SELECT FROM pg_tablespace WHERE pg_tablespace_location(oid) <> '') \
+                     AND (pg_stat_file('pg_tblspc')).modification > checkpoint_time - interval '1 minute' \
+                     FROM pg_control_checkpoint()";
+        let fresh = session
+            .text("check for new tablespaces", fresh, SQL_WITHIN)
+            .await?;
+        Ok(SourceFacts {
+            new_tablespaces: fresh.as_deref() == Some("t"),
+            system_id: control.file.system_id,
+            segment_bytes: control.segment_size,
+            server_version: self.version_num(),
+            standby: standby.as_deref() != Some("f"),
+        })
+    }
+
+    /// The server's archive of its data directory, WAL that makes it consistent included. A slot that ends with the stream
+    /// keeps that WAL meanwhile.
+    async fn archive_stream(
+        &self,
+        max_rate_kb: Option<u32>,
+        since: Option<Vec<u8>>,
+    ) -> Result<Box<dyn ArchiveStream>, PgError> {
+        let session = self.session(&[], SQL_WITHIN).await?;
+        let outside = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
+                       WHERE pg_tablespace_location(oid) <> ''";
+        let outside = session.text("list the tablespaces", outside, SQL_WITHIN).await?;
+        let outside = outside.filter(|names| !names.is_empty());
+        if let Some(names) = &outside
+            && self.major() < STREAMED_SINCE
+        {
+            return Err(PgError::Unusable {
+                path: self.config().data_dir.clone(),
+                why: format!(
+                    "backing up external tablespaces ({names}) requires PostgreSQL {STREAMED_SINCE} or \
+                     later; move their contents (ALTER TABLE ... SET TABLESPACE pg_default) and drop \
+                     them, or back up with pg_basebackup"
+                ),
+            });
+        }
+        let slot =
+            "SELECT pg_create_physical_replication_slot('pgctlbackup_' || pg_backend_pid(), true, true)";
+        session
+            .execute("retain WAL for a backup", slot, SQL_WITHIN)
+            .await?;
+        if self.major() < STREAMED_SINCE {
+            return self.copy_by_program(max_rate_kb, session);
+        }
+        let config = self.config();
+        let wanted = Wanted {
+            target: pg_client::Target::socket(&config.socket_dir, config.port, &config.superuser),
+            max_rate_kb,
+            since,
+        };
+        Ok(Box::new(BaseBackupStream::begin(wanted, session)))
+    }
+
+    async fn close_segment(&self) -> Result<Lsn, PgError> {
+        let doing = "switch to a new WAL segment";
+        let session = self.session(&[], SQL_WITHIN).await?;
+        let lsn = session.text(doing, "SELECT pg_switch_wal()", SQL_WITHIN).await?;
+        lsn.and_then(|lsn| lsn.parse().ok()).ok_or(PgError::Deadline {
+            doing,
+            after: SQL_WITHIN,
+            why: "the server returned no WAL position".to_owned(),
+        })
+    }
+}
+
+impl BackupSource for Instance {
+    fn superuser(&self) -> &str {
+        &self.config().superuser
+    }
+
+    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
+        Box::pin(async move { self.source_facts().await.map_err(|error| error.to_string()) })
+    }
+
+    fn stream(
+        &self,
+        max_rate_kb: Option<u32>,
+        since: Option<Vec<u8>>,
+    ) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
+        Box::pin(async move {
+            let stream = self.archive_stream(max_rate_kb, since).await;
+            stream.map_err(|error| error.to_string())
+        })
+    }
+
+    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {
+        Box::pin(async move { self.close_segment().await.map_err(|error| error.to_string()) })
+    }
+
+    fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            Instance::checkpoint(self)
+                .await
+                .map_err(|error| error.to_string())
+        })
+    }
+
+    fn history_of(&self, timeline: TimelineId) -> Option<TimelineHistory> {
+        self.history(timeline).ok()
+    }
+
+    fn identity(&self) -> Option<(SystemId, bool)> {
+        let control = self.control_data().ok().flatten()?;
+        let stopping = matches!(
+            control.file.state,
+            ControlState::ShutDown | ControlState::ShutDownInRecovery | ControlState::ShuttingDown
+        );
+        Some((control.file.system_id, stopping))
+    }
+
+    #[allow(unsafe_code)]
+    fn at_low_priority(&self, program: &str) -> std::process::Command {
+        let path = self.binaries().program(program);
+        let mut command = self.account().command(Path::new("nice"), |command| {
+            // SAFETY: between fork and exec this makes system calls on constants, and allocates nothing.
+            unsafe {
+                command.pre_exec(|| {
+                    // Where memory runs out, a drill or a dump goes before the server that clients use.
+                    set_oom_score(c"1000");
+                    Ok(())
+                });
+            }
+        });
+        command.args(["-n", "19"]);
+        if Path::new(IONICE).exists() {
+            command.args([IONICE, "-c", "3"]);
+        }
+        command.arg(path).env("LC_ALL", "C");
+        command
+    }
+
+    fn segment_bytes(&self) -> Option<u64> {
+        Some(self.control_data().ok().flatten()?.segment_size)
+    }
+}

@@ -1,0 +1,271 @@
+//! One archive out of the several that a server with tablespaces sends: first a link to each tablespace, then the files of
+//! each under `pg_tblspc/OID/`, as the server's manifest names them, then the data directory, and the manifest last.
+
+/// Bytes of a header, and what content is padded to.
+const BLOCK: usize = 512;
+/// The longest name, and the longest target of a link, that a header holds.
+const NAME_MAX: usize = 99;
+/// The two empty blocks that end an archive.
+const END: usize = 2 * BLOCK;
+const MANIFEST: &str = "backup_manifest";
+const FILE: u8 = b'0';
+const LINK: u8 = b'2';
+
+/// Takes the archives one after the other; what comes of it is taken out with [`Merger::take`].
+#[derive(Debug, Default)]
+pub(crate) struct Merger {
+    /// Of the names in the archive that is coming in.
+    prefix: String,
+    header: Vec<u8>,
+    /// Of the content and its padding.
+    left: u64,
+    /// The archive that is coming in has ended.
+    ended: bool,
+    manifest: Vec<u8>,
+    out: Vec<u8>,
+}
+
+impl Merger {
+    /// There is a tablespace.
+    pub(crate) fn tablespace(&mut self, oid: u32, location: &str) -> Result<(), String> {
+        if !location.starts_with('/') {
+            return Err(format!(
+                "tablespace {oid} is an in-place tablespace ({location}), which PostgreSQL supports \
+                 only for testing; drop it"
+            ));
+        }
+        self.out
+            .extend(header(&format!("pg_tblspc/{oid}"), LINK, location, 0)?);
+        Ok(())
+    }
+
+    /// The next archive begins: that of a tablespace, or of the data directory.
+    pub(crate) fn begin(&mut self, tablespace: Option<u32>) -> Result<(), String> {
+        self.end_archive()?;
+        self.prefix = tablespace.map_or(String::new(), |oid| format!("pg_tblspc/{oid}/"));
+        self.ended = false;
+        Ok(())
+    }
+
+    fn end_archive(&self) -> Result<(), String> {
+        match self.left > 0 || !self.header.is_empty() {
+            true => Err("the server's archive ends in the middle of a file".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    /// The next bytes of the archive.
+    pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> Result<(), String> {
+        while !bytes.is_empty() {
+            if self.left > 0 {
+                let now = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
+                self.out.extend_from_slice(&bytes[..now]);
+                self.left -= now as u64;
+                bytes = &bytes[now..];
+                continue;
+            }
+            let now = (BLOCK - self.header.len()).min(bytes.len());
+            self.header.extend_from_slice(&bytes[..now]);
+            bytes = &bytes[now..];
+            if self.header.len() == BLOCK {
+                let header = std::mem::take(&mut self.header);
+                self.take_header(header)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn take_header(&mut self, mut header: Vec<u8>) -> Result<(), String> {
+        if header.iter().all(|byte| *byte == 0) {
+            self.ended = true;
+            return Ok(());
+        }
+        if self.ended {
+            return Err("the server's archive has data after its end marker".to_owned());
+        }
+        let name = text(&header[..100]);
+        // Those to the tablespaces are there already.
+        if header[156] == LINK && name.trim_start_matches("./").starts_with("pg_tblspc/") {
+            return Ok(());
+        }
+        let bytes = number(&header[124..136])
+            .ok_or_else(|| format!("file \"{name}\" has no valid size in the server's archive"))?;
+        self.left = bytes.next_multiple_of(BLOCK as u64);
+        if !self.prefix.is_empty() {
+            put_name(&mut header, &format!("{}{name}", self.prefix))?;
+            seal(&mut header);
+        }
+        self.out.extend(header);
+        Ok(())
+    }
+
+    /// The next bytes of the manifest.
+    pub(crate) fn manifest(&mut self, bytes: &[u8]) {
+        self.manifest.extend_from_slice(bytes);
+    }
+
+    /// Everything has come.
+    pub(crate) fn end(&mut self) -> Result<(), String> {
+        self.end_archive()?;
+        if self.manifest.is_empty() {
+            return Err("the server sent no backup manifest".to_owned());
+        }
+        let manifest = std::mem::take(&mut self.manifest);
+        self.out
+            .extend(header(MANIFEST, FILE, "", manifest.len() as u64)?);
+        let padding = manifest.len().next_multiple_of(BLOCK) - manifest.len();
+        self.out.extend(manifest);
+        self.out.resize(self.out.len() + padding + END, 0);
+        Ok(())
+    }
+
+    /// How many bytes have come out and were not taken.
+    pub(crate) fn made(&self) -> usize {
+        self.out.len()
+    }
+
+    /// What has come out so far.
+    pub(crate) fn take(&mut self) -> Vec<u8> {
+        let room = self.out.capacity();
+        std::mem::replace(&mut self.out, Vec::with_capacity(room))
+    }
+}
+
+fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, String> {
+    let mut header = vec![0; BLOCK];
+    put_name(&mut header, name)?;
+    if target.len() > NAME_MAX {
+        return Err(format!(
+            "cannot back up the tablespace at \"{target}\": its path is longer than {NAME_MAX} bytes"
+        ));
+    }
+    header[100..108].copy_from_slice(b"0000600\0");
+    header[108..116].copy_from_slice(b"0000000\0");
+    header[116..124].copy_from_slice(b"0000000\0");
+    header[124..136].copy_from_slice(format!("{bytes:011o}\0").as_bytes());
+    header[136..148].copy_from_slice(b"00000000000\0");
+    header[156] = kind;
+    header[157..157 + target.len()].copy_from_slice(target.as_bytes());
+    header[257..265].copy_from_slice(b"ustar\x0000");
+    seal(&mut header);
+    Ok(header)
+}
+
+fn put_name(header: &mut [u8], name: &str) -> Result<(), String> {
+    if name.len() > NAME_MAX {
+        return Err(format!("file name \"{name}\" is too long for a tar archive"));
+    }
+    header[..100].fill(0);
+    header[..name.len()].copy_from_slice(name.as_bytes());
+    Ok(())
+}
+
+/// Writes the checksum.
+fn seal(header: &mut [u8]) {
+    header[148..156].fill(b' ');
+    let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
+    header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
+}
+
+fn text(field: &[u8]) -> String {
+    let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
+    String::from_utf8_lossy(&field[..end]).into_owned()
+}
+
+/// Octal digits, or, where the highest bit is set, a binary number.
+fn number(field: &[u8]) -> Option<u64> {
+    let (first, rest) = field.split_first()?;
+    if first & 0x80 != 0 {
+        return rest.iter().try_fold(u64::from(first & 0x7f), |number, byte| {
+            Some(number.checked_mul(256)? + u64::from(*byte))
+        });
+    }
+    u64::from_str_radix(text(field).trim(), 8).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(name: &str, kind: u8, target: &str, content: &[u8]) -> Vec<u8> {
+        let mut entry = header(name, kind, target, content.len() as u64).expect("a header");
+        entry.extend_from_slice(content);
+        entry.resize(entry.len().next_multiple_of(BLOCK), 0);
+        entry
+    }
+
+    fn merged(step: usize) -> Vec<u8> {
+        let space = [
+            entry("PG_15_202209061", b'5', "", b""),
+            entry("PG_15_202209061/5/16385", FILE, "", &[7; 1000]),
+            vec![0; END],
+        ];
+        let base = [
+            entry("backup_label", FILE, "", b"START"),
+            entry("./pg_tblspc/16384", LINK, "/srv/fast", b""),
+            entry("global/pg_control", FILE, "", &[9; 512]),
+            vec![0; END],
+        ];
+        let mut merger = Merger::default();
+        merger.tablespace(16_384, "/srv/fast").expect("a tablespace");
+        let mut out = merger.take();
+        for (oid, archive) in [(Some(16_384), space.concat()), (None, base.concat())] {
+            merger.begin(oid).expect("begins");
+            for piece in archive.chunks(step) {
+                merger.feed(piece).expect("taken");
+                out.extend(merger.take());
+            }
+        }
+        for piece in b"{ manifest }".chunks(step) {
+            merger.manifest(piece);
+        }
+        merger.end().expect("whole");
+        out.extend(merger.take());
+        out
+    }
+
+    #[test]
+    fn the_archives_become_one_however_they_are_cut() {
+        let expected = [
+            entry("pg_tblspc/16384", LINK, "/srv/fast", b""),
+            entry("pg_tblspc/16384/PG_15_202209061", b'5', "", b""),
+            entry("pg_tblspc/16384/PG_15_202209061/5/16385", FILE, "", &[7; 1000]),
+            entry("backup_label", FILE, "", b"START"),
+            entry("global/pg_control", FILE, "", &[9; 512]),
+            entry(MANIFEST, FILE, "", b"{ manifest }"),
+            vec![0; END],
+        ]
+        .concat();
+        for step in [1, 511, 512, 513, 100_000] {
+            assert!(merged(step) == expected, "in steps of {step}");
+        }
+    }
+
+    #[test]
+    fn what_makes_no_whole_archive_is_refused() {
+        let mut merger = Merger::default();
+        assert!(
+            merger.tablespace(1, "pg_tblspc/1").is_err(),
+            "in the data directory"
+        );
+        assert!(
+            merger
+                .tablespace(1, &format!("/{}", "x".repeat(NAME_MAX)))
+                .is_err()
+        );
+        assert!(merger.end().is_err(), "no manifest");
+        let file = entry("a", FILE, "", b"content");
+        merger.begin(Some(1)).expect("begins");
+        merger.feed(&file[..600]).expect("taken");
+        assert!(merger.begin(None).is_err(), "cut off in a file");
+        let mut merger = Merger::default();
+        merger.begin(None).expect("begins");
+        merger
+            .feed(&[vec![0; END], file].concat())
+            .expect_err("after its end");
+        let mut merger = Merger::default();
+        merger.begin(Some(1)).expect("begins");
+        let long = entry(&"x".repeat(NAME_MAX), FILE, "", b"");
+        merger.feed(&long).expect_err("too long a name");
+    }
+}

@@ -1,0 +1,456 @@
+//! The agent's include file `pgctl.conf`, and its place as the last word in `postgresql.conf`.
+
+use crate::configuration::certificates::without_snakeoil;
+use crate::configuration::conf_text::{parse_setting, parse_settings, quote_setting};
+use crate::configuration::limits::lowered;
+use crate::configuration::owned_settings::{
+    CLIENTS, Owned, RESPECTED, clients, log_defaults, needed_by_logical_slots, owned, passfile, same_value,
+};
+use crate::replication::logical_slots::any_logical;
+use crate::{Instance, Overridden, PgError, ServerConf, configuration::hba, data_directory::durable_file};
+use agent_core::redact;
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+pub(crate) const INCLUDE_FILE: &str = "pgctl.conf";
+/// Says by itself whether clients are let in.
+const CLIENTS_FILE: &str = "pgctl.clients.conf";
+const INCLUDE_LINE: &str =
+    "include 'pgctl.conf' # must stay the last line: the agent's settings have the last word";
+/// Configuration is for its owner alone.
+const MODE: u32 = 0o600;
+
+impl Instance {
+    /// Which settings of the operator's, from the agent's configuration or set by ALTER SYSTEM, do not take effect, and
+    /// why. Depends on the last configuration that was written; empty before the first.
+    #[must_use]
+    pub fn overridden(&self) -> Vec<Overridden> {
+        let Some(conf) = self.last_conf() else {
+            return Vec::new();
+        };
+        let altered = settings_in(&self.config().data_dir.join("postgresql.auto.conf"));
+        let said = self.said(&conf);
+        let operators = self.operators(&conf).parameters;
+        let mut all = Vec::new();
+        // The operator's restore_command is in force whenever the server follows another one.
+        let lent = |name: &str| name == "restore_command" && self.config().wal_commands.is_none();
+        for ours in self
+            .owned_settings(&conf)
+            .into_iter()
+            .filter(|ours| !lent(ours.name) && !ours.yields_on_primary())
+        {
+            // Of what existed before the agent came, only what is really otherwise is worth a word.
+            let wanted = said
+                .get(ours.name)
+                .filter(|_| operators.contains_key(ours.name) || !ours.is_a_floor());
+            let theirs = [altered.get(ours.name), wanted];
+            for user_value in theirs
+                .into_iter()
+                .flatten()
+                .filter(|value| !same_value(&ours.value, value))
+            {
+                all.push(Overridden {
+                    name: ours.name.to_owned(),
+                    user_value: user_value.clone(),
+                    our_value: ours.value.clone(),
+                    why: ours.why,
+                });
+            }
+        }
+        all
+    }
+
+    /// What people have set without effect, in words: the agent's own settings win over some, and PostgreSQL refuses others.
+    fn without_effect(&self) -> Vec<String> {
+        let overridden = self.overridden().into_iter().map(|one| {
+            format!(
+                "{} = {}: the value in effect is {}, because {}",
+                one.name,
+                redact::setting(&one.name, &one.user_value),
+                if one.our_value.is_empty() {
+                    "empty"
+                } else {
+                    &one.our_value
+                },
+                one.why
+            )
+        });
+        overridden
+            .chain(self.refused().told())
+            .chain(self.held_settings())
+            .collect()
+    }
+
+    /// Writes everything that the server reads at a start or a reload; true if its settings have changed.
+    pub(crate) fn write_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
+        let changed = self.put_configuration(conf)?;
+        self.flush_configuration()?;
+        Ok(changed)
+    }
+
+    /// The same for a server that runs, which need not wait for the disk: what changes with every primary, and is written anew at each
+    /// start, is safe there after [`flush_configuration`](Instance::flush_configuration).
+    pub(crate) fn put_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
+        let data_dir = &self.config().data_dir;
+        crate::configuration::hba_repair::restore_ownership(data_dir);
+        let password = self.passfile_content(conf);
+        durable_file::replace_at_once(&passfile(self.config()), &password, MODE)?;
+        self.take_configuration_over()?;
+        let mut changed = self.write_certificates()?;
+        changed |= self.write_door(conf)?;
+        changed |= self.write_access_rules(conf)?;
+        if !data_dir.join(INCLUDE_FILE).exists() {
+            // A server that somebody else has started: with this reload our settings take the place of theirs.
+            self.clean_auto_conf(conf)?;
+        }
+        let text = self.render(conf);
+        changed |= durable_file::replace_at_once(&data_dir.join(INCLUDE_FILE), &text, MODE)?;
+        changed |= self.write_include_line()?;
+        self.remember_conf(conf);
+        self.look_at_effects();
+        Ok(changed)
+    }
+
+    /// Makes the agent's include file the last line of `postgresql.conf`; true if it was not.
+    pub(crate) fn write_include_line(&self) -> Result<bool, PgError> {
+        let main = self.config().data_dir.join("postgresql.conf");
+        let content = os_account::read(&main).map_err(PgError::file("read", &main))?;
+        durable_file::replace(&main, with_include_last(&content), MODE)
+    }
+
+    pub(crate) fn flush_configuration(&self) -> Result<(), PgError> {
+        let include = self.config().data_dir.join(INCLUDE_FILE);
+        for path in [&passfile(self.config()), &include] {
+            let flushed = os_account::open(path).and_then(|file| file.sync_all());
+            flushed.map_err(PgError::file("flush", path))?;
+        }
+        durable_file::sync_parent(&include)
+    }
+
+    /// Remembers for the next looks which settings of people's have no effect.
+    pub(crate) fn look_at_effects(&self) {
+        let control = self.control_data().ok().flatten();
+        self.memory().set_limits(control.map(|control| control.limits));
+        let said = self.last_conf().map(|conf| self.said(&conf)).unwrap_or_default();
+        let names = control.map(|control| {
+            lowered(&said, &control)
+                .map(|(name, _)| name.to_owned())
+                .collect()
+        });
+        self.memory()
+            .set_without_effect(self.without_effect(), names.unwrap_or_default());
+    }
+
+    /// What people have set: in the server's own files, for the cluster, and in the node's file, which has the last word.
+    pub(crate) fn said(&self, conf: &ServerConf) -> BTreeMap<String, String> {
+        let data_dir = &self.config().data_dir;
+        let ours = [data_dir.join(INCLUDE_FILE), data_dir.join(CLIENTS_FILE)];
+        let lines = setting_lines(&data_dir.join("postgresql.conf")).into_iter();
+        let theirs =
+            lines.filter(|line| RESPECTED.contains(&line.name.as_str()) && !ours.contains(&line.file));
+        let mut said: BTreeMap<String, String> = theirs.map(|line| (line.name, line.value)).collect();
+        without_snakeoil(&mut said);
+        let operators = self.operators(conf).parameters.into_iter();
+        said.extend(operators.map(|(name, value)| (name.to_ascii_lowercase(), value)));
+        said
+    }
+
+    /// Takes the lines of owned settings out of `postgresql.auto.conf`, which is read after `postgresql.conf` and would
+    /// win. Only while no server runs, since ALTER SYSTEM rewrites that file, or before it has ever read ours. What counts of them moves
+    /// to `postgresql.conf`.
+    pub(crate) fn clean_auto_conf(&self, conf: &ServerConf) -> Result<(), PgError> {
+        let path = self.config().data_dir.join("postgresql.auto.conf");
+        let Ok(content) = os_account::read(&path) else {
+            return Ok(());
+        };
+        self.take_configuration_over()?;
+        let ours = self.owned_settings(conf);
+        let stays = |name: &str| {
+            // A copy that was restored has the target of its recovery there, which it has passed.
+            let is_ours = ours.iter().any(|owned| owned.name == name) || RESPECTED.contains(&name);
+            !name.starts_with("recovery_target") && !is_ours
+        };
+        let kept = with_lines(&content, |line| {
+            parse_setting(line).is_none_or(|(name, _)| stays(&name))
+        });
+        let moved = parse_settings(&String::from_utf8_lossy(&content)).into_iter();
+        let moved: String = moved
+            .filter(|(name, _)| RESPECTED.contains(&name.as_str()))
+            .map(|(name, value)| format!("{name} = {} # was set with ALTER SYSTEM\n", quote_setting(&value)))
+            .collect();
+        if !moved.is_empty() {
+            let main = self.config().data_dir.join("postgresql.conf");
+            let mut text = os_account::read(&main).map_err(PgError::file("read", &main))?;
+            if !text.ends_with(b"\n") {
+                text.push(b'\n');
+            }
+            text.extend_from_slice(moved.as_bytes());
+            durable_file::replace(&main, text, MODE)?;
+        }
+        durable_file::replace(&path, &kept, MODE)?;
+        Ok(())
+    }
+
+    pub(crate) fn owned_settings(&self, conf: &ServerConf) -> Vec<Owned> {
+        let control = self.control_data().ok().flatten();
+        let credentials = self.credentials();
+        let said = self.said(conf);
+        let mut owned = owned(
+            self.config(),
+            &said,
+            conf,
+            control.as_ref(),
+            &credentials,
+            self.major(),
+        );
+        owned.extend(self.settings_of_the_certificate(&said));
+        let needed = needed_by_logical_slots();
+        if any_logical(&self.config().data_dir) && owned.iter().all(|owned| owned.name != needed.name) {
+            owned.push(needed);
+        }
+        owned
+    }
+
+    fn render(&self, conf: &ServerConf) -> String {
+        let parameters = &self.operators(conf).parameters;
+        let main = settings_in(&self.config().data_dir.join("postgresql.conf"));
+        let mut text = String::from(
+            "# Written by pgctl-agent. Do not edit: changes are overwritten. Use pgctl config set \
+             postgres.NAME=VALUE, or `parameters` in node.toml.\n",
+        );
+        section(
+            &mut text,
+            "user settings",
+            parameters
+                .iter()
+                .filter(|(name, value)| !self.refused().parameter(name, value))
+                .map(|(name, value)| (name.as_str(), value)),
+        );
+        let defaults = log_defaults(self.config());
+        let silent = defaults
+            .iter()
+            .filter(|(name, _)| !parameters.contains_key(**name) && !main.contains_key(**name))
+            .map(|(name, value)| (*name, value));
+        section(&mut text, "logging defaults", silent);
+        if let Some(command) = self.standby_restore_command(conf) {
+            let setting = std::iter::once(("restore_command", &command));
+            section(&mut text, "timeline history comes from the upstream", setting);
+        }
+        if conf.upstream.is_some() && crate::wal::wal_backlog::has_unprotected_backlog(self.data_dir()) {
+            text.push_str("\n# the agent archives this former primary's WAL\nwal_recycle = off\n");
+        }
+        let ours = self.owned_settings(conf);
+        section(
+            &mut text,
+            "settings managed by the agent",
+            ours.iter()
+                .filter(|owned| owned.name != CLIENTS)
+                .map(|owned| (owned.name, &owned.value)),
+        );
+        text.push_str(&format!("include_if_exists '{CLIENTS_FILE}'\n"));
+        text
+    }
+
+    /// One line for the walreceiver; empty without an upstream, so that no new connection can be authenticated by a
+    /// walreceiver that was started with an older configuration.
+    fn passfile_content(&self, conf: &ServerConf) -> String {
+        if conf.upstream.is_none() {
+            return String::new();
+        }
+        let escape = |text: &str| text.replace('\\', "\\\\").replace(':', "\\:");
+        let credentials = self.credentials();
+        format!(
+            "*:*:*:{}:{}\n",
+            escape(&credentials.replication_user),
+            escape(credentials.replication_password.expose())
+        )
+    }
+
+    /// Whether clients are let in, in two small files that other files name. Both are written at each start: nobody waits for the disk.
+    pub(crate) fn write_door(&self, conf: &ServerConf) -> Result<bool, PgError> {
+        let data_dir = &self.config().data_dir;
+        let setting = format!("{CLIENTS} = '{}'\n", clients(conf));
+        let mut changed = false;
+        for (name, text) in [
+            (hba::REFUSED_FILE, hba::refused(conf.refuse_clients)),
+            (CLIENTS_FILE, &setting),
+        ] {
+            changed |= durable_file::replace_at_once(&data_dir.join(name), text, MODE)?;
+        }
+        Ok(changed)
+    }
+
+    pub(crate) fn write_access_rules(&self, conf: &ServerConf) -> Result<bool, PgError> {
+        let (data_dir, account) = (&self.config().data_dir, self.account());
+        let rollout = self.config().rollout_role.as_deref();
+        let superuser = &self.config().superuser;
+        let operators = self.operators(conf);
+        let mut own = operators.hba;
+        own.retain(|line| !self.refused().rule(line));
+        let mut changed = false;
+        for (name, block) in [
+            (
+                "pg_hba.conf",
+                hba::rules(&self.credentials(), superuser, rollout, &own),
+            ),
+            (
+                "pg_ident.conf",
+                hba::identities(&account.name, superuser, rollout, &operators.ident),
+            ),
+        ] {
+            let path = data_dir.join(name);
+            let content = match os_account::read(&path) {
+                Ok(content) => content,
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+                Err(error) => return Err(PgError::file("read", &path)(error)),
+            };
+            changed |= durable_file::replace(&path, hba::with_block(&content, &block), MODE)?;
+        }
+        Ok(changed)
+    }
+}
+
+fn section<'a>(text: &mut String, title: &str, settings: impl Iterator<Item = (&'a str, &'a String)>) {
+    let lines: String = settings.fold(String::new(), |mut lines, (name, value)| {
+        // Writing to a string cannot fail.
+        let _ = writeln!(lines, "{name} = {}", quote_setting(value));
+        lines
+    });
+    let _ = write!(text, "\n# {title}\n{lines}");
+}
+
+fn settings_in(path: &Path) -> BTreeMap<String, String> {
+    let content = os_account::read(path).unwrap_or_default();
+    parse_settings(&String::from_utf8_lossy(&content))
+}
+
+/// Those lines of a file that `stays` keeps, byte by byte: comments may be in any encoding.
+fn with_lines(content: &[u8], stays: impl Fn(&str) -> bool) -> Vec<u8> {
+    let mut kept = Vec::with_capacity(content.len());
+    for line in content.split_inclusive(|byte| *byte == b'\n') {
+        if stays(&String::from_utf8_lossy(line)) {
+            kept.extend_from_slice(line);
+        }
+    }
+    if !kept.is_empty() && !kept.ends_with(b"\n") {
+        kept.push(b'\n');
+    }
+    kept
+}
+
+/// `content` with our include line at its very end and nowhere else.
+fn with_include_last(content: &[u8]) -> Vec<u8> {
+    let ours = |line: &str| {
+        parse_setting(line).is_some_and(|(name, value)| name == "include" && value == INCLUDE_FILE)
+    };
+    let mut text = with_lines(content, |line| !ours(line));
+    text.extend_from_slice(INCLUDE_LINE.as_bytes());
+    text.push(b'\n');
+    text
+}
+
+/// A line that sets something.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SettingLine {
+    pub file: PathBuf,
+    /// Counted from 1.
+    pub number: usize,
+    /// In lower case.
+    pub name: String,
+    pub value: String,
+}
+
+/// What the server reads for the file `main`, in its order: of several lines with one name the last one counts. Includes are
+/// followed ten deep, as PostgreSQL does.
+pub(crate) fn setting_lines(main: &Path) -> Vec<SettingLine> {
+    fn follow(file: &Path, depth: usize, lines: &mut Vec<SettingLine>) {
+        let content = os_account::read(file).unwrap_or_default();
+        let folder = file.parent().unwrap_or(Path::new("/"));
+        for (at, line) in content.split(|byte| *byte == b'\n').enumerate() {
+            let Some((name, value)) = parse_setting(&String::from_utf8_lossy(line)) else {
+                continue;
+            };
+            match name.as_str() {
+                "include" | "include_if_exists" if depth > 0 => follow(&folder.join(value), depth - 1, lines),
+                "include_dir" if depth > 0 => {
+                    for path in included_files(&folder.join(value)) {
+                        follow(&path, depth - 1, lines);
+                    }
+                }
+                "include" | "include_if_exists" | "include_dir" => {}
+                _ => lines.push(SettingLine {
+                    file: file.to_owned(),
+                    number: at + 1,
+                    name,
+                    value,
+                }),
+            }
+        }
+    }
+    let mut lines = Vec::new();
+    follow(main, 10, &mut lines);
+    lines
+}
+
+fn included_files(folder: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut files: Vec<PathBuf> = entries
+        .filter(|entry| {
+            let name = entry.file_name();
+            let name = name.to_string_lossy();
+            name.ends_with(".conf") && !name.starts_with('.')
+        })
+        .map(|entry| entry.path())
+        .collect();
+    files.sort();
+    files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_include_line_is_the_last_and_the_only_one() {
+        let once = with_include_last(b"port = 1 # gr\xfc\xdfe\ninclude 'pgctl.conf'\nwork_mem = '4MB'");
+        let expected = [
+            b"port = 1 # gr\xfc\xdfe\nwork_mem = '4MB'\n",
+            INCLUDE_LINE.as_bytes(),
+            b"\n",
+        ];
+        assert_eq!(once, expected.concat());
+        assert_eq!(with_include_last(&once), once, "writing it again changes nothing");
+    }
+
+    #[test]
+    fn includes_are_followed_as_the_server_does() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let put = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).expect("writable");
+        std::fs::create_dir(folder.path().join("conf.d")).expect("a folder");
+        put(
+            "main.conf",
+            "a = 1\nInclude_Dir = 'conf.d'\n# b = 2\nb 3\ninclude 'last.conf'\ninclude_if_exists 'gone.conf'\n",
+        );
+        put("last.conf", "c = 1\n");
+        put("conf.d/b.conf", "a = 3\n");
+        put("conf.d/a.conf", "a = 2\n");
+        put("conf.d/a.conf.bak", "a = 4\n");
+        let lines = setting_lines(&folder.path().join("main.conf"));
+        let read: Vec<String> = lines
+            .iter()
+            .map(|line| {
+                let file = line.file.strip_prefix(folder.path()).expect("below it").display();
+                format!("{file}:{} {}={}", line.number, line.name, line.value)
+            })
+            .collect();
+        let expected = [
+            "main.conf:1 a=1",
+            "conf.d/a.conf:1 a=2",
+            "conf.d/b.conf:1 a=3",
+            "main.conf:4 b=3",
+            "last.conf:1 c=1",
+        ];
+        assert_eq!(read, expected);
+    }
+}

@@ -1,0 +1,162 @@
+//! A database that exists already and is configured elsewhere: Debian's packages keep `postgresql.conf`, `pg_hba.conf` and
+//! `pg_ident.conf` in `/etc/postgresql/VERSION/NAME`. The agent needs them in the data directory, which is copied as a whole to
+//! other nodes.
+
+use crate::configuration::conf::{INCLUDE_FILE, SettingLine, setting_lines};
+use crate::configuration::conf_text::quote_setting;
+use crate::processes::proc_table::find_postmaster;
+use crate::{Instance, PgError, data_directory::durable_file};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+const FOLDER: &str = "/etc/postgresql";
+/// What is about the old place, and not about the server.
+const LEFT_OUT: [&str; 5] = [
+    "data_directory",
+    "hba_file",
+    "ident_file",
+    "config_file",
+    "external_pid_file",
+];
+const MODE: u32 = 0o600;
+
+impl Instance {
+    /// Writes the configuration files of a data directory that has none, as they are elsewhere. Those stay as they are.
+    ///
+    /// # Errors
+    /// When none is found that names this data directory, or a file cannot be read or written.
+    pub(crate) fn take_configuration_over(&self) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        let main = data_dir.join("postgresql.conf");
+        if main.exists() {
+            return Ok(());
+        }
+        let Some((place, settings)) = configuration_of(data_dir, Path::new(FOLDER)) else {
+            return Err(PgError::Unusable {
+                path: data_dir.clone(),
+                why: format!(
+                    "postgresql.conf is missing, and no Debian configuration in {FOLDER}/VERSION/NAME \
+                     refers to this data directory; copy postgresql.conf, pg_hba.conf and pg_ident.conf \
+                     into the data directory"
+                ),
+            });
+        };
+        for (name, key) in [("pg_hba.conf", "hba_file"), ("pg_ident.conf", "ident_file")] {
+            let beside = place.with_file_name(name);
+            let old = settings.get(key).map_or(beside, PathBuf::from);
+            if !data_dir.join(name).exists() && old.exists() {
+                let content = os_account::read(&old).map_err(PgError::file("read", &old))?;
+                durable_file::replace(&data_dir.join(name), content, MODE)?;
+            }
+        }
+        durable_file::replace(&main, taken_over(&place, &settings), MODE)?;
+        tracing::info!(from = %place.display(), "imported the server configuration");
+        Ok(())
+    }
+
+    /// Gives a new data directory what people have configured in this one. What its server refuses is put out of force when it starts.
+    ///
+    /// # Errors
+    /// When a file cannot be read or written.
+    pub(crate) fn hand_configuration_on(&self, new: &Path) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        let main = data_dir.join("postgresql.conf");
+        let text = taken_over(&main, &settings_in(&main));
+        durable_file::replace(&new.join("postgresql.conf"), text, MODE)?;
+        for name in ["postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"] {
+            let old = data_dir.join(name);
+            let content = os_account::read(&old).map_err(PgError::file("read", &old))?;
+            durable_file::replace(&new.join(name), content, MODE)?;
+        }
+        Ok(())
+    }
+
+    /// Why the server that runs on this data directory is not the agent's to use: it was started with a configuration that lies
+    /// elsewhere, and reads nothing of what the agent writes.
+    pub(crate) fn served_by_another(&self) -> Option<String> {
+        let there = |name: &str| self.config().data_dir.join(name).exists();
+        // Where nothing is left, its server was ours and lost its files.
+        if there("postgresql.conf") || !there("PG_VERSION") {
+            return None;
+        }
+        let process = self.target().refresh_folder().and_then(find_postmaster)?;
+        Some(format!(
+            "a server that pgctl did not start is using the data directory (process {}: {}); stop it \
+             and disable its start at boot, for example with \"systemctl disable --now postgresql\"; \
+             the agent then starts the server with the same settings",
+            process.pid,
+            process.title()
+        ))
+    }
+}
+
+/// The text of a `postgresql.conf` with what was set in another one.
+fn taken_over(from: &Path, settings: &BTreeMap<String, String>) -> String {
+    let kept = settings
+        .iter()
+        .filter(|(name, _)| !LEFT_OUT.contains(&name.as_str()));
+    let lines: String = kept
+        .map(|(name, value)| format!("{name} = {}\n", quote_setting(value)))
+        .collect();
+    format!(
+        "# Imported from {}, which is no longer read.\n{lines}",
+        from.display()
+    )
+}
+
+/// What a configuration file sets, with those that it includes, but for the agent's own.
+fn settings_in(main: &Path) -> BTreeMap<String, String> {
+    let lines = setting_lines(main).into_iter();
+    lines
+        .filter(|line| line.file.file_name().is_none_or(|name| name != INCLUDE_FILE))
+        .map(|SettingLine { name, value, .. }| (name, value))
+        .collect()
+}
+
+/// The configuration below `folder` that names `data_dir`, and what it sets.
+fn configuration_of(data_dir: &Path, folder: &Path) -> Option<(PathBuf, BTreeMap<String, String>)> {
+    let folders = |path: &Path| {
+        let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).collect::<Vec<PathBuf>>()
+    };
+    let wanted = data_dir.canonicalize().ok()?;
+    let clusters = folders(folder).into_iter().flat_map(|version| folders(&version));
+    clusters
+        .map(|cluster| cluster.join("postgresql.conf"))
+        .find_map(|main| {
+            let settings = settings_in(&main);
+            let named = Path::new(settings.get("data_directory")?).canonicalize().ok()?;
+            (named == wanted).then_some((main, settings))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_that_names_the_data_directory_is_found_with_its_includes() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = |name: &str| folder.path().join(name);
+        for name in ["etc/13/main", "etc/15/main/conf.d", "data", "other"] {
+            std::fs::create_dir_all(path(name)).expect("a folder");
+        }
+        let put = |name: &str, text: String| std::fs::write(path(name), text).expect("writable");
+        put(
+            "etc/13/main/postgresql.conf",
+            format!("data_directory = '{}'\n", path("other").display()),
+        );
+        put(
+            "etc/15/main/postgresql.conf",
+            format!(
+                "data_directory = '{}'\nwork_mem = 1MB\ninclude_dir = 'conf.d'\n",
+                path("data").display()
+            ),
+        );
+        put("etc/15/main/conf.d/10.conf", "work_mem = 7MB\n".to_owned());
+        let (place, settings) = configuration_of(&path("data"), &path("etc")).expect("it is there");
+        assert_eq!(place, path("etc/15/main/postgresql.conf"));
+        assert_eq!(settings["work_mem"], "7MB");
+        assert_eq!(configuration_of(&path("etc"), &path("etc")), None);
+    }
+}

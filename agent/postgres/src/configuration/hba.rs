@@ -1,0 +1,201 @@
+//! Who may connect: our block at the head of `pg_hba.conf` and `pg_ident.conf`, and nothing else of them.
+
+use crate::Credentials;
+use crate::configuration::conf_text::quote_name;
+use crate::configuration::owned_settings::SLOTS_ARE_READ_IN;
+use std::fmt::Write;
+
+const BEGIN: &str =
+    "# >>> pgctl-agent: this block is rewritten by the agent; lines after it are the operator's";
+const END: &str = "# <<< pgctl-agent";
+/// The superuser of a database that the agent makes, and the one that it connects as unless it is told another.
+pub const SUPERUSER: &str = "postgres";
+
+/// The role that two clusters use with each other while one takes the other's place; it exists no longer than that.
+pub const UPGRADE_ROLE: &str = "pgctl_upgrade";
+/// Lists the databases that no client is let into. It lies beside `pg_hba.conf`, which names it: clients are kept out and let in without a
+/// change of that file, whose every change has to wait for the disk.
+pub const REFUSED_FILE: &str = "pgctl.refused";
+
+/// What stands in it.
+pub fn refused(all: bool) -> &'static str {
+    // An empty file would make the rule a wrong one.
+    if all {
+        "all, replication\n"
+    } else {
+        "pgctl_no_such_database\n"
+    }
+}
+
+/// The lines for `pg_hba.conf`. The first match decides, so ours come first: nothing the operator writes can lock the
+/// agents out, nor let the replication role in without its password. `superuser`: whom the agent connects as, over the unix
+/// socket. `rollout`: the role that carries schema changes out.
+pub fn rules(
+    credentials: &Credentials,
+    superuser: &str,
+    rollout: Option<&str>,
+    operator: &[String],
+) -> String {
+    let agent = role(superuser);
+    let replication = quote_name(&credentials.replication_user);
+    let rewind = quote_name(&credentials.rewind_user);
+    // `pgctl audit` sees no comments, but this gap in the line numbers distinguishes the fallback from an operator's entry.
+    let gap = if operator.is_empty() {
+        "# postgres.hba is empty, so the last entry of this block accepts passwords from any address.\n"
+    } else {
+        ""
+    };
+    // Not `hostssl`: replication must survive `ssl = off`, and the other cluster of an upgrade may not use TLS.
+    // `pgctl audit` recognizes the four SCRAM entries by their position around the entry for the upgrade role.
+    let mut block = format!(
+        "local all {agent} peer map=pgctl\n\
+         local replication {agent} peer map=pgctl\n\
+         host replication {replication} all scram-sha-256\n\
+         host all {rewind} all scram-sha-256\n\
+         host all {UPGRADE_ROLE} all scram-sha-256\n\
+         host {SLOTS_ARE_READ_IN} {replication} all scram-sha-256\n\
+         {gap}\
+         local @{REFUSED_FILE} all reject\n\
+         host @{REFUSED_FILE} all all reject\n"
+    );
+    if let Some(role) = rollout.filter(|role| *role != superuser) {
+        block.push_str(&format!("local all {} peer map=pgctl\n", quote_name(role)));
+    }
+    if operator.is_empty() {
+        block.push_str("host all all all scram-sha-256\n");
+    }
+    for line in operator {
+        block.push_str(line);
+        block.push('\n');
+    }
+    block
+}
+
+/// The lines for `pg_ident.conf`: the server's user, the agent's and root are the agent, and whoever carries schema changes out; then the
+/// operator's.
+pub fn identities(server_user: &str, superuser: &str, rollout: Option<&str>, operator: &[String]) -> String {
+    let own = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
+        .ok()
+        .flatten();
+    let mut users = vec!["root".to_owned(), server_user.to_owned()];
+    users.extend(own.map(|user| user.name));
+    users.sort();
+    users.dedup();
+    let mut own = users.iter().fold(String::new(), |mut lines, user| {
+        // Writing to a string cannot fail.
+        let _ = writeln!(lines, "pgctl {} {}", quote_name(user), role(superuser));
+        if let Some(role) = rollout.filter(|role| *role != superuser) {
+            let _ = writeln!(lines, "pgctl {} {}", quote_name(user), quote_name(role));
+        }
+        lines
+    });
+    for line in operator {
+        own.push_str(line);
+        own.push('\n');
+    }
+    own
+}
+
+/// A role as it stands in these files: in quotes, unless it is the usual one.
+fn role(name: &str) -> String {
+    if name == SUPERUSER {
+        name.to_owned()
+    } else {
+        quote_name(name)
+    }
+}
+
+/// `content` with `block` between our marks at its head, and the rest as it was, byte by byte: comments may be in any encoding.
+pub fn with_block(content: &[u8], block: &str) -> Vec<u8> {
+    let mut text = format!("{BEGIN}\n{block}{END}\n").into_bytes();
+    let mut inside = false;
+    for line in content.split_inclusive(|byte| *byte == b'\n') {
+        match line.trim_ascii_end() {
+            mark if mark == BEGIN.as_bytes() => inside = true,
+            mark if mark == END.as_bytes() => inside = false,
+            _ if inside => {}
+            _ => text.extend_from_slice(line),
+        }
+    }
+    if !text.ends_with(b"\n") {
+        text.push(b'\n');
+    }
+    text
+}
+
+/// Whether the agent's block comes before every other entry.
+pub fn begins_with_block(content: &[u8]) -> bool {
+    let mut lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    let mut first = lines
+        .by_ref()
+        .take_while(|line| line.is_empty() || line.starts_with(b"#"));
+    first.any(|line| line == BEGIN.as_bytes()) && lines.next().is_some_and(|line| !line.starts_with(b"#"))
+}
+
+/// How many lines our block takes up at the head of a file.
+pub fn lines_of_block(content: &[u8]) -> usize {
+    let mut lines = content.split(|byte| *byte == b'\n');
+    lines
+        .position(|line| line == END.as_bytes())
+        .map_or(0, |at| at + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_operators_lines_stay_and_the_block_is_replaced() {
+        let own = b"# m\xefne\nhost all app 10.0.0.0/8 md5\n";
+        let first = with_block(own, "one\n");
+        let second = with_block(&first, "two\n");
+        let block = format!("{BEGIN}\ntwo\n{END}\n");
+        assert_eq!(second, [block.as_bytes(), own].concat());
+        assert_eq!(lines_of_block(&second), 3);
+        assert_eq!(lines_of_block(own), 0);
+        assert_eq!(
+            with_block(&second, "two\n"),
+            second,
+            "writing it again changes nothing"
+        );
+    }
+
+    #[test]
+    fn the_agents_way_in_comes_before_the_operators_rules() {
+        let credentials = Credentials {
+            replication_user: "all".to_owned(),
+            replication_password: "x".into(),
+            rewind_user: "rewind".to_owned(),
+            rewind_password: "y".into(),
+            outside: std::collections::BTreeMap::new(),
+        };
+        // `pgctl audit` relies on these positions.
+        let fallback = rules(&credentials, SUPERUSER, None, &[]);
+        let from_upgrade: Vec<&str> = fallback
+            .lines()
+            .skip_while(|line| !line.contains(UPGRADE_ROLE))
+            .collect();
+        assert!(from_upgrade[2].starts_with('#'), "{fallback}");
+        assert_eq!(from_upgrade[5], "host all all all scram-sha-256");
+        let rules = rules(
+            &credentials,
+            SUPERUSER,
+            Some("own\"er"),
+            &["local all all reject".to_owned()],
+        );
+        assert!(!rules.contains('#'), "{rules}");
+        let own = rules.find("local all \"own\"\"er\" peer map=pgctl\n");
+        assert!(own < rules.find("local all all reject"), "{rules}");
+        assert!(own.is_some(), "{rules}");
+        let lines = identities("postgres", "all", Some("owner"), &["staff ann ann".to_owned()]);
+        assert!(lines.ends_with("\nstaff ann ann\n"), "{lines}");
+        assert!(lines.contains("pgctl \"postgres\" \"owner\"\n"), "{lines}");
+        assert!(lines.contains("pgctl \"postgres\" \"all\"\n"), "{lines}");
+        assert!(rules.starts_with("local all postgres peer map=pgctl\n"));
+        assert!(rules.ends_with("local all all reject\n"));
+        assert!(
+            rules.contains("host replication \"all\" all"),
+            "a role named like a keyword is quoted"
+        );
+    }
+}

@@ -1,0 +1,77 @@
+//! Restores the agent's entries after configuration management has replaced the server's configuration files.
+
+use crate::configuration::conf::INCLUDE_FILE;
+use crate::{Instance, PgError, ServerConf, configuration::hba, data_directory::durable_file};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+/// A file that changed more recently may still be half written.
+const SETTLED: Duration = Duration::from_secs(1);
+
+/// Replaces each standard configuration file that the server's account cannot read with a copy that it owns.
+/// A failure is left for the file's next reader to report.
+pub(crate) fn restore_ownership(data_dir: &Path) {
+    for name in [
+        "postgresql.conf",
+        "postgresql.auto.conf",
+        "pg_hba.conf",
+        "pg_ident.conf",
+    ] {
+        let path = data_dir.join(name);
+        if os_account::open(&path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+            && let Ok(content) = os_account::managed::read(&path)
+            && durable_file::replace(&path, content, 0o600).is_ok()
+        {
+            tracing::warn!(
+                file = name,
+                "changed the owner of a configuration file that the server could not read"
+            );
+        }
+    }
+}
+
+impl Instance {
+    /// The first configuration file of the running server that has lost the agent's lines.
+    pub async fn overwritten_file(&self) -> Option<&'static str> {
+        self.process().pid()?;
+        let data_dir = self.data_dir().to_owned();
+        let check = move || {
+            let lacks = |name: &&str| {
+                let path = data_dir.join(name);
+                let age = path
+                    .metadata()
+                    .and_then(|file| file.modified())
+                    .map(|at| at.elapsed());
+                let settled = !matches!(age, Ok(Ok(age)) if age < SETTLED);
+                settled
+                    && os_account::managed::read(&path).is_ok_and(|content| match *name {
+                        "postgresql.conf" => !String::from_utf8_lossy(&content).contains(INCLUDE_FILE),
+                        _ => !hba::begins_with_block(&content),
+                    })
+            };
+            let managed = data_dir.join(INCLUDE_FILE).exists();
+            ["pg_hba.conf", "pg_ident.conf", "postgresql.conf"]
+                .into_iter()
+                .find(lacks)
+                .filter(|_| managed)
+        };
+        tokio::task::spawn_blocking(check).await.ok().flatten()
+    }
+
+    /// Writes the agent's `pg_hba.conf` and `pg_ident.conf` entries and reloads the server. This needs no session.
+    ///
+    /// # Errors
+    /// If the files cannot be written, or no server runs.
+    pub async fn restore_agent_lines(&self, conf: ServerConf) -> Result<(), PgError> {
+        self.off_thread(move |instance| {
+            restore_ownership(instance.data_dir());
+            // A reload without the include line would drop the synchronous set.
+            instance.write_include_line()?;
+            instance.write_access_rules(&conf)
+        })
+        .await?;
+        self.set_confirmed(None);
+        self.have_it_read()
+    }
+}

@@ -1,0 +1,439 @@
+//! Files in the data directory that belong to the node rather than to the database: configuration, includes,
+//! certificates and keys.
+//!
+//! They are saved in the state directory before the data directory is rewound or moved, and written back before its
+//! replacement can be started. The saved copy therefore survives an interruption at any point.
+
+use crate::configuration::conf_text::parse_setting;
+use crate::{Instance, PgError, data_directory::durable_file};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Component, Path, PathBuf};
+
+const SAVED: &str = "node-files.json";
+/// The agent writes files with this prefix at every start.
+const GENERATED: &str = "pgctl.";
+const STANDARD_FILES: [(&str, Syntax); 8] = [
+    ("postgresql.conf", Syntax::Settings),
+    ("postgresql.auto.conf", Syntax::Settings),
+    ("pg_hba.conf", Syntax::Authentication),
+    ("pg_ident.conf", Syntax::Authentication),
+    ("server.crt", Syntax::Opaque),
+    ("server.key", Syntax::Opaque),
+    ("root.crt", Syntax::Opaque),
+    ("root.crl", Syntax::Opaque),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Syntax {
+    Settings,
+    Authentication,
+    Opaque,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Entry {
+    Directory,
+    File(Vec<u8>),
+    Link(PathBuf),
+    /// An optional include that this node does not have. The source's file must not take effect here.
+    Absent,
+}
+
+/// Paths are relative to the data directory, and a directory sorts before its contents.
+#[derive(Default, Serialize, Deserialize)]
+struct NodeFiles {
+    entries: BTreeMap<PathBuf, Entry>,
+    include_dirs: BTreeSet<PathBuf>,
+}
+
+/// An open file or directory. The agent may be root, and the server's user can replace any name with a symbolic link.
+pub(crate) struct Handle(fs::File);
+
+impl Handle {
+    /// `None` if `name` is missing below `root`, or if it leads through a symbolic link.
+    pub(crate) fn open(root: &Path, name: &Path) -> Result<Option<Handle>, PgError> {
+        let open = || -> io::Result<Option<Handle>> {
+            let path = root.canonicalize()?.join(name);
+            let file = fs::OpenOptions::new()
+                .read(true)
+                .custom_flags(libc::O_PATH)
+                .open(&path)?;
+            let handle = Handle(file);
+            Ok((fs::read_link(handle.path())? == path).then_some(handle))
+        };
+        match open() {
+            Ok(handle) => Ok(handle),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            Err(error) => Err(PgError::file("open", &root.join(name))(error)),
+        }
+    }
+
+    /// A path that refers to the same object until the handle is dropped.
+    pub(crate) fn path(&self) -> PathBuf {
+        PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
+    }
+}
+
+struct Collector<'a> {
+    /// The location that absolute paths in settings refer to.
+    data_dir: &'a Path,
+    /// The current location, which differs once the directory was moved aside.
+    root: &'a Path,
+    visited: BTreeSet<PathBuf>,
+    files: NodeFiles,
+}
+
+impl Collector<'_> {
+    /// Records the directories and symbolic links that lead to `path`. Returns its actual location, and its relative
+    /// name if that is inside the data directory.
+    fn resolve(&mut self, path: &Path, links_left: u8) -> (PathBuf, Option<PathBuf>) {
+        let normalized = normalize(path);
+        let Ok(relative) = normalized.strip_prefix(normalize(self.data_dir)) else {
+            return (normalized, None);
+        };
+        let mut name = PathBuf::new();
+        let mut components = relative.components();
+        while let Some(component) = components.next() {
+            let parent = self.data_dir.join(&name);
+            name.push(component);
+            let actual = self.root.join(&name);
+            if let Ok(target) = fs::read_link(&actual) {
+                let next = parent.join(&target).join(components.as_path());
+                self.files.entries.insert(name, Entry::Link(target));
+                return match links_left.checked_sub(1) {
+                    Some(left) => self.resolve(&next, left),
+                    None => (actual, None),
+                };
+            }
+            if actual.is_dir() {
+                self.files.entries.insert(name.clone(), Entry::Directory);
+            }
+        }
+        (self.root.join(&name), Some(name))
+    }
+
+    fn add(&mut self, path: &Path, syntax: Syntax, optional: bool) -> Result<(), PgError> {
+        let (actual, name) = self.resolve(path, MAX_LINKS);
+        if !self.visited.insert(actual.clone()) {
+            return Ok(());
+        }
+        let name = name.filter(|name| !name.to_string_lossy().starts_with(GENERATED));
+        if !actual.is_file() {
+            if let Some(name) = name.filter(|_| optional && !actual.exists()) {
+                self.files.entries.insert(name, Entry::Absent);
+            }
+            return Ok(());
+        }
+        let content = match &name {
+            Some(name) => match Handle::open(self.root, name)? {
+                Some(file) => fs::read(file.path()),
+                None => Err(io::Error::other("the file was replaced concurrently")),
+            },
+            None => fs::read(&actual),
+        };
+        let content = match content {
+            Ok(content) => content,
+            // The file is either not replaced, or unusable for the server too.
+            Err(error) if name.is_none() || error.kind() == ErrorKind::PermissionDenied => return Ok(()),
+            Err(error) => return Err(PgError::file("read", &actual)(error)),
+        };
+        if syntax != Syntax::Opaque {
+            let directory = path.parent().unwrap_or(path);
+            for line in String::from_utf8_lossy(&content).lines() {
+                for (key, value) in references(line, syntax) {
+                    self.follow(directory, &key, &value, syntax)?;
+                }
+            }
+        }
+        if let Some(name) = name {
+            self.files.entries.insert(name, Entry::File(content));
+        }
+        Ok(())
+    }
+
+    /// Includes are relative to the including file's `directory`, and settings to the data directory.
+    fn follow(&mut self, directory: &Path, key: &str, value: &str, syntax: Syntax) -> Result<(), PgError> {
+        let (included, configured) = (directory.join(value), self.data_dir.join(value));
+        match key {
+            _ if value.is_empty() => {}
+            "include" => self.add(&included, syntax, false)?,
+            "include_if_exists" => self.add(&included, syntax, true)?,
+            "include_dir" => {
+                let (actual, name) = self.resolve(&included, MAX_LINKS);
+                self.files.include_dirs.extend(name);
+                for file in list(&actual, is_included)? {
+                    self.add(&included.join(file), syntax, false)?;
+                }
+            }
+            "ssl_crl_dir" => {
+                let (actual, _) = self.resolve(&configured, MAX_LINKS);
+                for file in list(&actual, is_hashed_crl)? {
+                    self.add(&configured.join(file), Syntax::Opaque, false)?;
+                }
+            }
+            "hba_file" | "ident_file" => self.add(&configured, Syntax::Authentication, false)?,
+            "ssl_cert_file" | "ssl_key_file" | "ssl_ca_file" | "ssl_crl_file" | "ssl_dh_params_file" => {
+                self.add(&configured, Syntax::Opaque, false)?;
+            }
+            "krb_server_keyfile" => {
+                let keytab = self.data_dir.join(value.trim_start_matches("FILE:"));
+                self.add(&keytab, Syntax::Opaque, false)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// The longest chain of symbolic links that is followed.
+const MAX_LINKS: u8 = 16;
+
+/// The directives and settings on one line. An `@file` in an authentication file counts as an include.
+fn references(line: &str, syntax: Syntax) -> Vec<(String, String)> {
+    if syntax == Syntax::Settings {
+        return parse_setting(line).into_iter().collect();
+    }
+    let line = line.split('#').next().unwrap_or_default().trim();
+    let pair = |key: &str, value: &str| (key.to_owned(), value.trim().trim_matches('"').to_owned());
+    match line.split_once(char::is_whitespace) {
+        Some((key, value)) if key.starts_with("include") => vec![pair(key, value)],
+        _ => line
+            .split([' ', '\t', ','])
+            .filter_map(|word| word.strip_prefix('@'))
+            .map(|file| pair("include", file))
+            .collect(),
+    }
+}
+
+fn normalize(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            normalized.pop();
+        } else {
+            normalized.push(component);
+        }
+    }
+    normalized
+}
+
+fn is_included(name: &str) -> bool {
+    name.ends_with(".conf") && !name.starts_with('.')
+}
+
+/// OpenSSL looks up CRLs under names such as `9bb9e3c3.r0`.
+fn is_hashed_crl(name: &str) -> bool {
+    name.rsplit_once(".r")
+        .is_some_and(|(_, number)| number.parse::<u32>().is_ok())
+}
+
+fn list(directory: &Path, wanted: fn(&str) -> bool) -> Result<Vec<String>, PgError> {
+    let mut names = Vec::new();
+    if directory.is_dir() {
+        let entries = match fs::read_dir(directory) {
+            // The server cannot use this directory either.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(names),
+            entries => entries.map_err(PgError::file("list", directory))?,
+        };
+        for entry in entries {
+            let name = entry.map_err(PgError::file("list", directory))?.file_name();
+            names.extend(name.into_string().ok().filter(|name| wanted(name)));
+        }
+    }
+    Ok(names)
+}
+
+/// Removes a file, link or directory without following links.
+fn remove(path: &Path) -> Result<(), PgError> {
+    if path.is_dir() {
+        return fs::remove_dir_all(path).map_err(PgError::file("remove", path));
+    }
+    durable_file::remove(path)
+}
+
+impl NodeFiles {
+    fn collect(data_dir: &Path, root: &Path) -> Result<NodeFiles, PgError> {
+        let mut collector = Collector {
+            data_dir,
+            root,
+            visited: BTreeSet::new(),
+            files: NodeFiles::default(),
+        };
+        for (name, syntax) in STANDARD_FILES {
+            collector.add(&data_dir.join(name), syntax, false)?;
+        }
+        // The new data directory has its own links to WAL and tablespaces.
+        let is_storage = |name: &PathBuf| name.starts_with("pg_wal") || name.starts_with("pg_tblspc");
+        collector.files.entries.retain(|name, _| !is_storage(name));
+        Ok(collector.files)
+    }
+
+    fn write(&self, root: &Path) -> Result<(), PgError> {
+        for (name, entry) in &self.entries {
+            let parent = Handle::open(root, name.parent().unwrap_or(name))?;
+            let (Some(parent), Some(file_name)) = (&parent, name.file_name()) else {
+                continue;
+            };
+            let path = parent.path().join(file_name);
+            let keep = matches!(entry, Entry::Directory) && path.is_dir() && !path.is_symlink();
+            if !keep {
+                remove(&path)?;
+            }
+            match entry {
+                Entry::Absent => continue,
+                Entry::Directory => durable_file::ensure_dir(&path, 0o700)?,
+                Entry::File(content) => {
+                    durable_file::replace(&path, content, 0o600)?;
+                }
+                Entry::Link(target) => {
+                    std::os::unix::fs::symlink(target, &path).map_err(PgError::file("create", &path))?;
+                }
+            }
+            durable_file::sync_parent(&path)?;
+        }
+        for directory in &self.include_dirs {
+            let Some(handle) = Handle::open(root, directory)? else {
+                continue;
+            };
+            for file in list(&handle.path(), is_included)? {
+                if !self.entries.contains_key(&directory.join(&file)) {
+                    remove(&handle.path().join(file))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Instance {
+    /// Saves the node's files from `root`, which is the data directory or the place that it was moved to.
+    pub(crate) fn save_node_files(&self, root: &Path) -> Result<(), PgError> {
+        // After an interrupted rewind, the directory may contain the source's files.
+        if self.half_rewound() || !root.exists() {
+            return Ok(());
+        }
+        let path = self.config().state_dir.join(SAVED);
+        crate::configuration::hba_repair::restore_ownership(root);
+        let files = os_account::scope(|| Ok(NodeFiles::collect(self.data_dir(), root)))
+            .map_err(PgError::file("read", root))??;
+        let text = serde_json::to_string(&files)
+            .map_err(io::Error::from)
+            .map_err(PgError::file("write", &path))?;
+        let temporary = path.with_extension("new");
+        durable_file::write_private(&temporary, &text)?;
+        fs::rename(&temporary, &path).map_err(PgError::file("rename", &temporary))?;
+        durable_file::sync_parent(&path)
+    }
+
+    /// Writes the saved files, if any, into a directory that cannot be started yet.
+    pub(crate) fn restore_node_files(&self, root: &Path) -> Result<(), PgError> {
+        let path = self.config().state_dir.join(SAVED);
+        let read = || -> io::Result<NodeFiles> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
+        match read() {
+            Ok(files) => {
+                os_account::scope(|| Ok(files.write(root))).map_err(PgError::file("write to", root))?
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(PgError::file("read", &path)(error)),
+        }
+    }
+
+    /// Deletes the saved copy once the data directory contains the node's files again.
+    pub(crate) fn discard_saved_node_files(&self) -> Result<(), PgError> {
+        if self.half_rewound() {
+            return Ok(());
+        }
+        durable_file::remove_private(&self.config().state_dir.join(SAVED))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(root: &Path, name: &str, content: impl AsRef<[u8]>) {
+        let path = root.join(name);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("directories");
+        fs::write(path, content).expect("a file");
+    }
+
+    #[test]
+    fn nothing_is_removed_through_a_symbolic_link() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [data, other] = ["data", "other"].map(|name| dir.path().join(name));
+        put(
+            &data,
+            "postgresql.conf",
+            "include_dir 'd'\ninclude_if_exists 'd/a.conf'\n",
+        );
+        put(&other, "a.conf", "");
+        let files = NodeFiles::collect(&data, &data).expect("collected");
+        std::os::unix::fs::symlink(&other, data.join("d")).expect("a link");
+        files.write(&data).expect("written");
+        assert!(other.join("a.conf").exists());
+    }
+
+    #[test]
+    fn referenced_files_replace_those_of_the_source() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [data, old, new] = ["data", "old", "new"].map(|name| dir.path().join(name));
+        let main = b"# caf\xe9\ninclude_dir 'conf.d'\ninclude_if_exists 'local.conf'\ninclude 'pgctl.conf'\n";
+        put(&old, "postgresql.conf", main);
+        put(
+            &old,
+            "conf.d/a.conf",
+            "ssl_crl_dir = 'crl'\ninclude '../postgresql.conf'\n",
+        );
+        put(
+            &old,
+            "pgctl.conf",
+            format!("ssl_ca_file = '{}/tls/ca'\n", data.display()),
+        );
+        put(
+            &old,
+            "pg_hba.conf",
+            "host all a,@admins all reject\ninclude \"more hba\"\n",
+        );
+        std::os::unix::fs::symlink("tls/key", old.join("server.key")).expect("a link");
+        let own = [
+            "server.crt",
+            "tls/key",
+            "tls/ca",
+            "crl/0a.r0",
+            "admins",
+            "more hba",
+        ];
+        for name in own {
+            put(&old, name, "own");
+        }
+        put(&old, "base/1", "own");
+        for name in [
+            "server.crt",
+            "server.key",
+            "local.conf",
+            "conf.d/b.conf",
+            "base/1",
+        ] {
+            put(&new, name, "source");
+        }
+
+        let files = NodeFiles::collect(&data, &old).expect("collected");
+        files.write(&new).expect("written");
+
+        let read = |name: &str| fs::read(new.join(name)).expect(name);
+        for name in own {
+            assert_eq!(read(name), b"own", "{name}");
+        }
+        assert_eq!(read("postgresql.conf"), main);
+        assert_eq!(read("base/1"), b"source");
+        assert!(new.join("server.key").is_symlink());
+        for name in ["local.conf", "conf.d/b.conf", "pgctl.conf"] {
+            assert!(!new.join(name).exists(), "{name}");
+        }
+    }
+}

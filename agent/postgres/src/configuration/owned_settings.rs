@@ -1,0 +1,483 @@
+//! The settings that safety rests on, with the reason for each: what an operator sets instead does not take effect.
+
+use crate::configuration::certificates::conninfo_pairs;
+use crate::configuration::conf_text::write_conninfo;
+use crate::configuration::limits::{SENDERS_MIN, lowered};
+use crate::configuration::member_timeout::{self, MEMBER_TIMEOUT};
+use crate::data_directory::control_file::ControlData;
+use crate::{Credentials, InstanceConfig, ServerConf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// One setting of ours.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Owned {
+    pub name: &'static str,
+    pub value: String,
+    pub why: &'static str,
+}
+
+/// Of these what people have set counts, wherever they have: also in the server's own files, as a server has them that existed before.
+pub const RESPECTED: [&str; 22] = [
+    "archive_timeout",
+    "max_connections",
+    "max_locks_per_transaction",
+    "max_prepared_transactions",
+    "max_replication_slots",
+    "max_wal_senders",
+    "max_worker_processes",
+    "password_encryption",
+    "reserved_connections",
+    "restore_command",
+    "ssl",
+    "ssl_cert_file",
+    "ssl_key_file",
+    "summarize_wal",
+    "superuser_reserved_connections",
+    "sync_replication_slots",
+    "synchronous_commit",
+    "wal_keep_size",
+    "wal_level",
+    "wal_log_hints",
+    "wal_receiver_timeout",
+    "wal_retrieve_retry_interval",
+];
+/// WAL to keep so that a rewind finds the last common checkpoint, MiB.
+const WAL_KEEP_MIB: u64 = 256;
+/// From this version on `restore_command` can be changed while the server runs.
+pub const RELOADS_RESTORE_COMMAND: u32 = 14;
+/// From this version on standbys can keep the primary's logical slots (`sync_replication_slots`).
+pub const KEEPS_LOGICAL_SLOTS: u32 = 17;
+/// The database that they connect to for it.
+pub const SLOTS_ARE_READ_IN: &str = "postgres";
+
+impl Owned {
+    /// The operator's value takes effect on the primary, where subscriptions use it.
+    pub fn yields_on_primary(&self) -> bool {
+        matches!(self.name, "wal_receiver_timeout" | "wal_retrieve_retry_interval")
+    }
+
+    /// It is more than people asked for, and does all that theirs would.
+    pub fn is_a_floor(&self) -> bool {
+        self.why == ROOM || self.name == "wal_keep_size"
+    }
+}
+
+/// Of no effect by itself: a session that sees it works under the access rules that were written with it.
+pub const CLIENTS: &str = "pgctl.clients";
+/// Has no effect on the server. Another site reads it to learn whether this cluster can promote a node automatically.
+pub const STANDBY_CLUSTER: &str = "pgctl.standby_cluster";
+
+const IDENTITY: &str = "the agents use it to locate the server";
+const ROOM: &str = "standbys, backups and pg_rewind need enough connections and slots";
+const PRIMARY_HAD: &str = "a standby cannot start with a lower value than the primary's; \"pgctl restart --pending\" lowers \
+     it on the primary first";
+const ARCHIVE: &str = "the agent archives WAL to the configured repositories";
+const FOLLOWS_NOBODY: &str = "a server without an upstream must not restore WAL from the archive";
+const FAST_LOSS: &str = "a lost connection must be noticed within seconds";
+
+/// The value of [`CLIENTS`].
+pub fn clients(conf: &ServerConf) -> &'static str {
+    if conf.refuse_clients {
+        "refused"
+    } else {
+        "admitted"
+    }
+}
+
+/// Every owned setting with its value, in the order in which it is written. `said`: what people want, which some of them respect.
+pub fn owned(
+    config: &InstanceConfig,
+    said: &BTreeMap<String, String>,
+    conf: &ServerConf,
+    control: Option<&ControlData>,
+    credentials: &Credentials,
+    major: u32,
+) -> Vec<Owned> {
+    let mut all = Vec::new();
+    let mut own = |name, value: String, why| all.push(Owned { name, value, why });
+    let user = |name: &str| said.get(name).map(|value| value.trim().to_ascii_lowercase());
+    let text = |value: &str| value.to_owned();
+    let in_data = |name: &str| config.data_dir.join(name).display().to_string();
+
+    own("listen_addresses", config.listen_addresses.clone(), IDENTITY);
+    own("port", config.port.to_string(), IDENTITY);
+    own(
+        "unix_socket_directories",
+        config.socket_dir.display().to_string(),
+        IDENTITY,
+    );
+    own("cluster_name", config.cluster_name.clone(), IDENTITY);
+    own(
+        "hba_file",
+        in_data("pg_hba.conf"),
+        "the agent manages entries in that file",
+    );
+    own(
+        "ident_file",
+        in_data("pg_ident.conf"),
+        "the agent manages entries in that file",
+    );
+    own(
+        CLIENTS,
+        text(clients(conf)),
+        "the agent uses it to track which pg_hba.conf entries are in effect",
+    );
+    own(
+        STANDBY_CLUSTER,
+        on_off(conf.standby_cluster),
+        "another site checks it before promotion",
+    );
+    if user("password_encryption").is_none() {
+        own(
+            "password_encryption",
+            text("scram-sha-256"),
+            "the default pg_hba.conf entry requires SCRAM",
+        );
+    }
+
+    let wal_level = if user("wal_level").as_deref() == Some("logical") {
+        "logical"
+    } else {
+        "replica"
+    };
+    own(
+        "wal_level",
+        text(wal_level),
+        "replication requires at least this level",
+    );
+    own(
+        "hot_standby",
+        text("on"),
+        "the agent queries the standby's WAL position",
+    );
+    let commit = if user("synchronous_commit").as_deref() == Some("remote_apply") {
+        "remote_apply"
+    } else {
+        "on"
+    };
+    own(
+        "synchronous_commit",
+        text(commit),
+        "a commit acknowledged at a lower level can be lost in a failover",
+    );
+    own(
+        "full_page_writes",
+        text("on"),
+        "pg_rewind and backups from a standby require it",
+    );
+    own(
+        "fsync",
+        text("on"),
+        "a standby could otherwise lose acknowledged WAL in a power failure",
+    );
+    if control.is_some_and(|control| !control.file.checksums) {
+        own(
+            "wal_log_hints",
+            text("on"),
+            "pg_rewind requires it when data checksums are disabled",
+        );
+    }
+    let senders = control
+        .map_or(0, |control| control.limits.max_wal_senders)
+        .max(SENDERS_MIN);
+    own(
+        "max_wal_senders",
+        at_least(user("max_wal_senders"), senders),
+        ROOM,
+    );
+    own(
+        "max_replication_slots",
+        at_least(user("max_replication_slots"), SENDERS_MIN),
+        ROOM,
+    );
+    own(
+        "superuser_reserved_connections",
+        at_least(user("superuser_reserved_connections"), 5),
+        ROOM,
+    );
+    if major >= 16 {
+        own(
+            "reserved_connections",
+            at_least(user("reserved_connections"), 3),
+            ROOM,
+        );
+    }
+    if let Some(control) = control {
+        for (name, had) in lowered(said, control).filter(|(name, _)| *name != "max_wal_senders") {
+            own(name, had.to_string(), PRIMARY_HAD);
+        }
+    }
+
+    let keep = user("wal_keep_size")
+        .and_then(|size| size_in_mib(&size))
+        .unwrap_or(0)
+        .max(WAL_KEEP_MIB);
+    own(
+        "wal_keep_size",
+        format!("{keep}MB"),
+        "pg_rewind needs the WAL back to the last common checkpoint",
+    );
+    let budget = conf.slot_budget_bytes.div_ceil(1 << 20);
+    own(
+        "max_slot_wal_keep_size",
+        format!("{budget}MB"),
+        "a slot must not fill the disk; set slot_budget_bytes instead",
+    );
+    let timeout_s = match user(MEMBER_TIMEOUT).map(|value| member_timeout::parse_seconds(&value)) {
+        Some(Some(seconds)) => seconds,
+        Some(None) => {
+            // Owning the setting makes `config set` reject the value, and `explain` report it.
+            let seconds = member_timeout::DEFAULT_SECONDS;
+            own(
+                MEMBER_TIMEOUT,
+                format!("{seconds}s"),
+                member_timeout::VALID_VALUES,
+            );
+            seconds
+        }
+        None => member_timeout::DEFAULT_SECONDS,
+    };
+    // Logical apply workers read the next two settings as well, but they never run on a standby.
+    if conf.upstream.is_some() {
+        own("wal_receiver_timeout", format!("{timeout_s}s"), FAST_LOSS);
+    }
+    if conf.upstream.is_some() || user("wal_retrieve_retry_interval").is_none() {
+        own(
+            "wal_retrieve_retry_interval",
+            text("100ms"),
+            "the default would delay one failover in four by 5 s",
+        );
+    }
+    if major >= 14 {
+        own(
+            "recovery_init_sync_method",
+            text("syncfs"),
+            "a restart must not open every file of the database",
+        );
+    }
+    if conf.apply_delay_ms > 0 {
+        own(
+            "recovery_min_apply_delay",
+            format!("{}ms", conf.apply_delay_ms),
+            "the member tag \"delay\" sets it",
+        );
+    }
+    own(
+        "recovery_target_timeline",
+        text("latest"),
+        "standbys follow the new primary",
+    );
+    own(
+        "restart_after_crash",
+        on_off(conf.restart_after_crash),
+        "the cluster chooses the primary after a crash",
+    );
+    if user("sync_replication_slots").is_some_and(|value| same_value("on", &value)) {
+        let Owned { name, value, why } = needed_by_logical_slots();
+        own(name, value, why);
+    }
+    if major >= 17 {
+        own(
+            "allow_alter_system",
+            text("off"),
+            "ALTER SYSTEM would change what the agents rely on",
+        );
+    }
+
+    if let Some(commands) = &config.wal_commands {
+        own(
+            "archive_mode",
+            text("always"),
+            "a standby archives the WAL that a failed primary had not archived yet",
+        );
+        own("archive_command", commands.push.clone(), ARCHIVE);
+        if major >= 15 {
+            own("archive_library", String::new(), ARCHIVE);
+        }
+        if major >= 17 && user("summarize_wal").is_none() {
+            own(
+                "summarize_wal",
+                text("on"),
+                "incremental backups need WAL summaries on every member",
+            );
+        }
+        if user("archive_timeout").is_none() {
+            own(
+                "archive_timeout",
+                text("60s"),
+                "committed transactions must be archived within a bounded time",
+            );
+        }
+        if major >= RELOADS_RESTORE_COMMAND {
+            // A server that follows nobody reads what is on its own disk, and nothing else: it is to be compared, or has
+            // pledged, or is to be promoted, and the archive must neither move nor delay it.
+            own(
+                "restore_command",
+                match (&conf.recovery, &conf.upstream) {
+                    (Some(_), _) => commands.recover.clone(),
+                    (None, Some(_)) => commands.follow.clone(),
+                    (None, None) => String::new(),
+                },
+                "a standby must fetch WAL that the primary has removed, and a server without an \
+                 upstream must not",
+            );
+        }
+    } else if major >= RELOADS_RESTORE_COMMAND && conf.upstream.is_none() && conf.recovery.is_none() {
+        // The operator's own is for standbys: a promotion must not wait for an archive that hangs.
+        own("restore_command", String::new(), FOLLOWS_NOBODY);
+    }
+
+    own(
+        "primary_conninfo",
+        primary_conninfo(config, conf, credentials, major, timeout_s),
+        "the cluster chooses each standby's upstream",
+    );
+    own(
+        "primary_slot_name",
+        conf.slot.clone().unwrap_or_default(),
+        "the cluster chooses each standby's upstream",
+    );
+    own(
+        "synchronous_standby_names",
+        conf.synchronous_standby_names.clone(),
+        "the cluster records the synchronous set before it takes effect",
+    );
+    if major >= KEEPS_LOGICAL_SLOTS {
+        own(
+            "synchronized_standby_slots",
+            conf.synchronous_slots.join(", "),
+            "logical replication consumers must not receive changes that a failover can lose, or they \
+             would miss later changes",
+        );
+    }
+    all
+}
+
+/// While a standby has copies of logical slots, its primary has to keep the rows of the catalogs that their readers need.
+pub fn needed_by_logical_slots() -> Owned {
+    Owned {
+        name: "hot_standby_feedback",
+        value: "on".to_owned(),
+        why: "logical replication slot synchronization requires it",
+    }
+}
+
+/// Where the password of the replication role lies for the walreceiver.
+pub fn passfile(config: &InstanceConfig) -> PathBuf {
+    config.data_dir.join("pgctl.pass")
+}
+
+/// `primary_conninfo`; empty without an upstream.
+fn primary_conninfo(
+    config: &InstanceConfig,
+    conf: &ServerConf,
+    credentials: &Credentials,
+    major: u32,
+    timeout_s: u32,
+) -> String {
+    let Some(upstream) = &conf.upstream else {
+        return String::new();
+    };
+    let (port, passfile) = (upstream.port.to_string(), passfile(config).display().to_string());
+    let timeout_ms = (timeout_s * 1000).to_string();
+    let options = member_timeout::sender_options(timeout_s);
+    let mut pairs = vec![
+        ("host", upstream.host.as_str()),
+        ("port", &port),
+        ("user", &credentials.replication_user),
+        ("passfile", &passfile),
+        ("application_name", &upstream.application_name),
+        ("connect_timeout", "2"),
+        ("keepalives_idle", "2"),
+        ("keepalives_interval", "1"),
+        ("keepalives_count", "3"),
+        ("tcp_user_timeout", &timeout_ms),
+        ("options", &options),
+    ];
+    if major >= KEEPS_LOGICAL_SLOTS && !upstream.outside {
+        // Not for the WAL, but for whoever copies logical slots from there.
+        pairs.push(("dbname", SLOTS_ARE_READ_IN));
+    }
+    let rest = conninfo_pairs(config, credentials, upstream);
+    pairs.extend(rest.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    write_conninfo(&pairs)
+}
+
+/// Settings for the server's log, for those of which the operator says nothing anywhere.
+pub fn log_defaults(config: &InstanceConfig) -> BTreeMap<&'static str, String> {
+    let log_dir = config.beside(".log").display().to_string();
+    let pairs = [
+        ("logging_collector", "on"),
+        ("log_directory", &log_dir),
+        ("log_filename", "postgresql-%a.log"),
+        ("log_rotation_age", "1d"),
+        ("log_rotation_size", "0"),
+        ("log_truncate_on_rotation", "on"),
+        ("log_line_prefix", "%m [%p] %q%u@%d %a "),
+        ("log_checkpoints", "on"),
+        ("log_lock_waits", "on"),
+    ];
+    pairs
+        .into_iter()
+        .map(|(name, value)| (name, value.to_owned()))
+        .collect()
+}
+
+/// Whether two values of a setting mean the same to the server.
+pub fn same_value(ours: &str, theirs: &str) -> bool {
+    let plain = |value: &str| match value.trim().to_ascii_lowercase().as_str() {
+        "on" | "true" | "yes" | "1" => "on".to_owned(),
+        "off" | "false" | "no" | "0" => "off".to_owned(),
+        other => size_in_mib(other).map_or_else(|| other.to_owned(), |mib| format!("{mib}MB")),
+    };
+    plain(ours) == plain(theirs)
+}
+
+fn at_least(user: Option<String>, least: u32) -> String {
+    user.and_then(|value| value.parse().ok())
+        .unwrap_or(0)
+        .max(least)
+        .to_string()
+}
+
+fn on_off(on: bool) -> String {
+    if on { "on" } else { "off" }.to_owned()
+}
+
+/// A size with a unit, in MiB rounded down; a bare number is taken for MiB, as the settings asked about do.
+fn size_in_mib(value: &str) -> Option<u64> {
+    let digits = value
+        .find(|c: char| !(c.is_ascii_digit() || c == '.'))
+        .unwrap_or(value.len());
+    let kib = match value[digits..].trim().to_ascii_lowercase().as_str() {
+        "kb" => 1,
+        "" | "mb" => 1 << 10,
+        "gb" => 1 << 20,
+        "tb" => 1 << 30,
+        _ => return None,
+    };
+    let (whole, fraction) = value[..digits].split_once('.').unwrap_or((&value[..digits], ""));
+    let whole: u64 = whole.parse().ok()?;
+    // Three digits of it are as much as anybody gives.
+    let thousandths: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
+    Some((whole.checked_mul(kib)? + thousandths * kib / 1_000) >> 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_and_switches_compare_by_meaning() {
+        assert!(same_value("256MB", "256 mb"));
+        assert!(same_value("1024MB", "1GB"));
+        assert_eq!(size_in_mib("1.5GB"), Some(1_536));
+        assert_eq!(size_in_mib("2048 kB"), Some(2));
+        assert_eq!(size_in_mib(".5GB"), None);
+        assert!(same_value("on", "TRUE"));
+        assert!(!same_value("on", "off"));
+        assert!(!same_value("replica", "minimal"));
+        assert!(!same_value("3s", "3min"));
+    }
+}

@@ -1,0 +1,42 @@
+//! A cache of the settings that need a restart. The query is too expensive to run at every poll.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+const MAX_AGE: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct PendingRestart(Mutex<Cached>);
+
+#[derive(Default)]
+struct Cached {
+    names: Vec<String>,
+    queried: Option<Instant>,
+    invalidated: Option<Instant>,
+}
+
+impl PendingRestart {
+    fn lock(&self) -> MutexGuard<'_, Cached> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Requests a new query. The result of one that is already running does not count.
+    pub(crate) fn invalidate(&self) {
+        self.lock().invalidated = Some(Instant::now());
+    }
+
+    pub(crate) fn is_due(&self) -> bool {
+        let cached = self.lock();
+        cached.queried <= cached.invalidated || cached.queried.is_none_or(|at| at.elapsed() >= MAX_AGE)
+    }
+
+    /// Stores the result of a query that began at `queried`.
+    pub(crate) fn store(&self, queried: Instant, names: Vec<String>) {
+        let mut cached = self.lock();
+        (cached.queried, cached.names) = (Some(queried), names);
+    }
+
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.lock().names.clone()
+    }
+}

@@ -1,0 +1,206 @@
+//! Putting data out of the way without losing it.
+
+use crate::data_directory::tablespaces::{aside_folder, spaces};
+use crate::wal::wal_place::wal_elsewhere;
+use crate::{Instance, PgError, data_directory::durable_file, data_directory::rewind};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The file in the state directory that names an old data directory until it is completely deleted.
+const DELETING: &str = "delete.unfinished";
+
+impl Instance {
+    /// Renames the data directory to `<data_dir>.diverged-<UTC time>`, and what it has in tablespaces likewise, leaves a note in it that says `why`, and returns
+    /// the new name. Nothing is deleted.
+    ///
+    /// # Errors
+    /// When a server or a job uses it, there is none, or the rename fails.
+    pub fn set_data_aside(&self, why: &str) -> Result<PathBuf, PgError> {
+        let _claim = self.claim("set the data directory aside", "setting data aside")?;
+        let place = free_name(
+            &self
+                .config()
+                .beside(&format!(".diverged-{}", utc_stamp(agent_ports::wall_time::now()))),
+        );
+        self.save_node_files(self.data_dir())?;
+        self.move_aside(&place)?;
+        let note = place.join("pgctl-set-aside.txt");
+        let why = format!(
+            "{why}\nIts tablespace directories were renamed in the same way. Remove the suffixes before \
+             starting a server on it.\n"
+        );
+        if let Err(error) = durable_file::replace(&note, &why, 0o600) {
+            tracing::warn!(%error, "could not write the explanation file in the data directory that was set aside");
+        }
+        rewind::forget_unfinished(&self.config().state_dir)?;
+        self.data_dir_replaced();
+        Ok(place)
+    }
+
+    /// Marks a directory returned by [`Instance::set_data_aside`] for [`Instance::finish_deletion`].
+    ///
+    /// # Errors
+    /// If the marker cannot be written.
+    pub fn schedule_deletion(&self, aside: &Path) -> Result<(), PgError> {
+        durable_file::write_private(
+            &self.config().state_dir.join(DELETING),
+            &aside.display().to_string(),
+        )
+    }
+
+    /// Deletes the marked directory, if any, and its tablespaces. The next copy resumes an interrupted deletion.
+    ///
+    /// # Errors
+    /// If a file cannot be removed.
+    pub fn finish_deletion(&self) -> Result<(), PgError> {
+        let marker = self.config().state_dir.join(DELETING);
+        let aside = match std::fs::read_to_string(&marker) {
+            Ok(text) => PathBuf::from(text),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(PgError::file("read", &marker)(error)),
+        };
+        // A partially written marker must not select another directory.
+        if let Some(ending) = self
+            .ending_of(&aside)
+            .filter(|ending| ending.starts_with(".diverged-"))
+        {
+            for space in spaces(&aside)? {
+                if let Some(directory) = aside_folder(&space.location, self.major(), &ending)? {
+                    remove_tree(&directory)?;
+                }
+            }
+            remove_tree(&aside)?;
+        }
+        durable_file::remove_private(&marker)
+    }
+}
+
+impl Instance {
+    /// A name that is free for the data that a restore sets aside.
+    #[must_use]
+    pub fn place_before_restore(&self) -> PathBuf {
+        let stamp = utc_stamp(agent_ports::wall_time::now());
+        free_name(&self.config().beside(&format!(".before-restore-{stamp}")))
+    }
+
+    /// Leaves no data directory, so that a backup can be restored: the old one is at `aside` afterwards. Called again, the
+    /// one that was restored since is removed.
+    ///
+    /// # Errors
+    /// When a server or a job uses the data directory, or it cannot be renamed or removed.
+    pub fn make_way_for_restore(&self, aside: &Path) -> Result<(), PgError> {
+        let _claim = self.claim("set the data directory aside", "setting data aside")?;
+        let data_dir = &self.config().data_dir;
+        self.finish_setting_aside()?;
+        if aside.exists() {
+            self.save_node_files(aside)?;
+            self.remove_restored_tablespaces(Some(aside))?;
+            remove_tree(data_dir)?;
+        } else if data_dir.exists() {
+            self.save_node_files(data_dir)?;
+            self.move_aside(aside)?;
+        }
+        durable_file::sync_parent(data_dir)?;
+        self.data_dir_replaced();
+        Ok(())
+    }
+
+    /// Whether there is a data directory with something in it.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        self.condition() != crate::data_directory::data_dir::Condition::Absent
+    }
+
+    /// Removes a data directory that a restore has made where there was none.
+    ///
+    /// # Errors
+    /// When a server or a job uses it, or it cannot be removed.
+    pub fn remove_restored(&self) -> Result<(), PgError> {
+        let _claim = self.claim("remove the restored data", "removing data")?;
+        self.remove_restored_tablespaces(None)?;
+        remove_tree(&self.config().data_dir)?;
+        self.data_dir_replaced();
+        Ok(())
+    }
+
+    /// Makes `aside` the data directory again, in place of what was restored. Whether or not it has come so far before.
+    ///
+    /// # Errors
+    /// When a server or a job uses the data directory, or it cannot be renamed or removed.
+    pub fn put_back(&self, aside: &Path) -> Result<(), PgError> {
+        let _claim = self.claim("move the old data directory back", "putting data back")?;
+        let data_dir = &self.config().data_dir;
+        // Once it is gone from there, what lies in its place is the old data.
+        if aside.exists() {
+            self.finish_setting_aside()?;
+            self.remove_restored_tablespaces(Some(aside))?;
+            self.bring_tablespaces_back(aside)?;
+            remove_tree(data_dir)?;
+            os_account::managed::rename(aside, data_dir).map_err(PgError::file("rename", aside))?;
+            durable_file::sync_parent(data_dir)?;
+        }
+        self.discard_saved_node_files()?;
+        self.data_dir_replaced();
+        Ok(())
+    }
+}
+
+/// Removes a folder with all that is in it, and the WAL that a data directory has elsewhere; that it is not there is fine.
+pub(crate) fn remove_tree(path: &Path) -> Result<(), PgError> {
+    if let Some(wal) = wal_elsewhere(path) {
+        remove_tree(&wal)?;
+    }
+    match os_account::managed::remove_dir_all(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(PgError::file("remove", path)(error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// `path`, or the first of `path-2`, `path-3`... that is not taken.
+pub(crate) fn free_name(path: &Path) -> PathBuf {
+    let numbered = (2u32..).map(|number| {
+        let mut name = path.file_name().unwrap_or_default().to_owned();
+        name.push(format!("-{number}"));
+        path.with_file_name(name)
+    });
+    let mut names = std::iter::once(path.to_owned()).chain(numbered);
+    names
+        .find(|name| !name.exists())
+        .unwrap_or_else(|| path.to_owned())
+}
+
+/// `20261121T134501Z`. For names only.
+pub(crate) fn utc_stamp(time: SystemTime) -> String {
+    let seconds = time
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or(Duration::ZERO)
+        .as_secs();
+    agent_core::units::utc(seconds.cast_signed())
+        .strftime("%Y%m%dT%H%M%SZ")
+        .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stamps_are_civil_dates() {
+        let stamp = |seconds| utc_stamp(UNIX_EPOCH + Duration::from_secs(seconds));
+        assert_eq!(stamp(0), "19700101T000000Z");
+        assert_eq!(stamp(951_782_400), "20000229T000000Z");
+        assert_eq!(stamp(1_795_221_901), "20261121T004501Z");
+        assert_eq!(stamp(4_107_542_399), "21000228T235959Z");
+    }
+
+    #[test]
+    fn a_taken_name_is_numbered() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let wanted = dir.path().join("data.diverged-x");
+        assert_eq!(free_name(&wanted), wanted);
+        std::fs::create_dir(&wanted).expect("to take the name");
+        assert_eq!(free_name(&wanted), dir.path().join("data.diverged-x-2"));
+    }
+}

@@ -1,0 +1,195 @@
+//! The mark of a data directory: which one it is, and whether its content counts.
+//!
+//! It lies in the directory and names its own file (inode and time of birth), so that a copy of the directory does not pass
+//! for it: what was copied, restored or rewound carries the mark of its source, or none, and is given a new one when its first
+//! server runs. A directory that is renamed, or moved with its disk, keeps its mark.
+
+use crate::PgError;
+use crate::data_directory::durable_file::sync_parent;
+use agent_core::ids::DataId;
+use agent_core::pg::TimelineId;
+use agent_ports::sealed::{self, Sealed};
+use serde::{Deserialize, Serialize};
+use std::fs::{File, Metadata, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+const FILE: &str = "pgctl.data";
+/// PostgreSQL renames it as soon as recovery has begun.
+const BACKUP_LABEL: &str = "backup_label";
+
+/// What the mark says.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DataMark {
+    /// `None` where the directory has no mark of its own yet.
+    pub id: Option<DataId>,
+    /// Why nothing in the directory counts.
+    pub strayed: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Written {
+    id: DataId,
+    file: FileId,
+    strayed: Option<String>,
+}
+
+/// Which file it is. A copy on another machine may get the same inode, but not at the same nanosecond.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct FileId {
+    inode: u64,
+    /// Nanoseconds; `None` where the file system does not keep it.
+    born: Option<u64>,
+}
+
+impl FileId {
+    fn of(metadata: &Metadata) -> FileId {
+        let born = metadata.created().ok();
+        FileId {
+            inode: metadata.ino(),
+            born: born
+                .and_then(|born| born.duration_since(UNIX_EPOCH).ok())
+                .and_then(|since| u64::try_from(since.as_nanos()).ok()),
+        }
+    }
+}
+
+/// Reads the mark. A damaged one is as good as none: the directory gets a new id, and what was acknowledged by the old one is
+/// not counted on.
+pub(crate) fn read(data_dir: &Path) -> DataMark {
+    let path = data_dir.join(FILE);
+    let read = || {
+        let bytes = os_account::managed::read(&path).ok()?;
+        let Sealed::Whole(text) = sealed::open(&bytes) else {
+            return None;
+        };
+        let written: Written = serde_json::from_str(text).ok()?;
+        let own = written.file == FileId::of(&std::fs::metadata(&path).ok()?);
+        Some(DataMark {
+            id: own.then_some(written.id),
+            strayed: written.strayed,
+        })
+    };
+    read().unwrap_or_default()
+}
+
+/// Gives the directory a mark of its own if it has none.
+pub(crate) fn ensure(data_dir: &Path) -> Result<DataMark, PgError> {
+    let found = read(data_dir);
+    if found.id.is_some() {
+        return Ok(found);
+    }
+    write(data_dir, DataId(rand::random()), found.strayed)
+}
+
+/// Notes that nothing in the directory counts, until it was rewound or replaced.
+pub(crate) fn stray(data_dir: &Path, why: &str) -> Result<(), PgError> {
+    let id = read(data_dir).id.unwrap_or_else(|| DataId(rand::random()));
+    write(data_dir, id, Some(why.to_owned())).map(drop)
+}
+
+fn write(data_dir: &Path, id: DataId, strayed: Option<String>) -> Result<DataMark, PgError> {
+    let path = data_dir.join(FILE);
+    let aside = data_dir.join(format!("{FILE}.new"));
+    // An interrupted write by an earlier release can leave a file that root owns.
+    crate::data_directory::durable_file::remove(&aside)?;
+    let create = || {
+        let mut options = OpenOptions::new();
+        options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&aside)
+    };
+    let mut file: File = os_account::scope(create).map_err(PgError::file("create", &aside))?;
+    let mut fill = || {
+        let written = Written {
+            id,
+            file: FileId::of(&file.metadata()?),
+            strayed: strayed.clone(),
+        };
+        file.write_all(sealed::seal(&serde_json::to_string(&written)?).as_bytes())?;
+        file.sync_all()?;
+        os_account::rename(&aside, &path)
+    };
+    fill().map_err(PgError::file("write", &path))?;
+    sync_parent(&path)?;
+    Ok(DataMark {
+        id: Some(id),
+        strayed,
+    })
+}
+
+/// Whether it is a copy that no server has begun to recover.
+pub(crate) fn is_unrecovered(data_dir: &Path) -> bool {
+    data_dir.join(BACKUP_LABEL).exists()
+}
+
+/// The highest number that a timeline known here has, whoever began it.
+pub(crate) fn newest_timeline(data_dir: &Path) -> Option<TimelineId> {
+    let entries = std::fs::read_dir(crate::wal::wal_files::folder(data_dir))
+        .ok()?
+        .flatten();
+    entries
+        .filter_map(|entry| {
+            let name = entry.file_name();
+            let number = name.to_str()?.strip_suffix(".history")?;
+            u32::from_str_radix(number, 16).ok().map(TimelineId)
+        })
+        .max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_keeps_its_mark_when_it_is_renamed_and_a_copy_gets_another() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (first, moved, copy) = (
+            folder.path().join("a"),
+            folder.path().join("b"),
+            folder.path().join("c"),
+        );
+        std::fs::create_dir(&first).expect("a folder");
+        assert_eq!(read(&first), DataMark::default());
+        let mark = ensure(&first).expect("written");
+        assert!(mark.id.is_some());
+        assert_eq!(ensure(&first).expect("read"), mark);
+        std::fs::rename(&first, &moved).expect("renamed");
+        assert_eq!(read(&moved), mark);
+
+        std::fs::create_dir(&copy).expect("a folder");
+        std::fs::copy(moved.join(FILE), copy.join(FILE)).expect("copied");
+        assert_eq!(read(&copy).id, None);
+        assert_ne!(ensure(&copy).expect("written").id, mark.id);
+    }
+
+    #[test]
+    fn that_it_strayed_stays_until_another_mark_takes_its_place() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mark = ensure(folder.path()).expect("written");
+        stray(folder.path(), "pg_promote").expect("written");
+        let strayed = read(folder.path());
+        assert_eq!(
+            (strayed.id, strayed.strayed.as_deref()),
+            (mark.id, Some("pg_promote"))
+        );
+        // As pg_rewind does, which copies its source's into the same file.
+        let source = tempfile::tempdir().expect("a folder");
+        ensure(source.path()).expect("written");
+        std::fs::copy(source.path().join(FILE), folder.path().join(FILE)).expect("copied");
+        assert_eq!(read(folder.path()), DataMark::default());
+    }
+
+    #[test]
+    fn damage_is_as_good_as_no_mark() {
+        let folder = tempfile::tempdir().expect("a folder");
+        ensure(folder.path()).expect("written");
+        std::fs::write(folder.path().join(FILE), "sealed\n{}\n00000000\n").expect("written");
+        assert_eq!(read(folder.path()), DataMark::default());
+    }
+}

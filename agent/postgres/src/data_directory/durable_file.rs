@@ -1,0 +1,125 @@
+//! Files that are either the old or the new one after a crash, never half of each.
+
+use crate::PgError;
+use std::fs::{File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// Makes `path` hold `content`, owned by `account`, with `mode`; true if it held something else before.
+///
+/// The new file is complete on disk before it takes the name, and the name is on disk before this returns.
+pub fn replace(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<bool, PgError> {
+    put(path, content.as_ref(), mode, true)
+}
+
+/// The same for what can be written anew after a crash: whoever reads it sees the old or the new content, and nobody waits for the disk.
+pub fn replace_at_once(path: &Path, content: &str, mode: u32) -> Result<bool, PgError> {
+    put(path, content.as_bytes(), mode, false)
+}
+
+/// The same for several files of one folder, which must be there together: the first flush takes most of the others' content along.
+pub fn replace_all(paths: &[PathBuf], content: &str, mode: u32) -> Result<(), PgError> {
+    let written: Result<Vec<_>, _> = paths
+        .iter()
+        .map(|path| write_aside(path, content.as_bytes(), mode))
+        .collect();
+    let written = written?;
+    for (file, aside) in &written {
+        file.sync_all().map_err(PgError::file("flush", aside))?;
+    }
+    for ((_, aside), path) in written.iter().zip(paths) {
+        os_account::rename(aside, path).map_err(PgError::file("install", path))?;
+    }
+    paths.first().map_or(Ok(()), |path| sync_parent(path))
+}
+
+fn put(path: &Path, content: &[u8], mode: u32, safely: bool) -> Result<bool, PgError> {
+    if os_account::read(path).is_ok_and(|old| old == content) {
+        return Ok(false);
+    }
+    let (file, aside) = write_aside(path, content, mode)?;
+    if safely {
+        file.sync_all().map_err(PgError::file("flush", &aside))?;
+    }
+    os_account::rename(&aside, path).map_err(PgError::file("install", path))?;
+    if safely {
+        sync_parent(path)?;
+    }
+    Ok(true)
+}
+
+/// Writes `content` beside `path`, under a name of its own.
+fn write_aside(path: &Path, content: &[u8], mode: u32) -> Result<(File, PathBuf), PgError> {
+    let mut name = path.file_name().unwrap_or_default().to_owned();
+    name.push(".pgctl-new");
+    let aside = path.with_file_name(name);
+    match os_account::remove_file(&aside) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(PgError::file("remove", &aside)(error));
+        }
+        _ => {}
+    }
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true).mode(mode);
+    let mut file = os_account::scope(|| options.open(&aside)).map_err(PgError::file("create", &aside))?;
+    file.write_all(content).map_err(PgError::file("write", &aside))?;
+    Ok((file, aside))
+}
+
+/// Makes sure that a name that was given, changed or removed in `path`'s folder stays so after a crash.
+pub fn sync_parent(path: &Path) -> Result<(), PgError> {
+    let Some(parent) = path.parent() else {
+        return Ok(());
+    };
+    let sync = || {
+        File::options()
+            .read(true)
+            .custom_flags(libc::O_DIRECTORY)
+            .open(parent)?
+            .sync_all()
+    };
+    sync().map_err(PgError::file("fsync directory", parent))
+}
+
+/// Removes a file; that it is not there is fine.
+pub fn remove(path: &Path) -> Result<(), PgError> {
+    sync_removal(path, os_account::managed::remove_file(path))
+}
+
+/// Like [`remove`], for a file in the agent's state directory.
+pub fn remove_private(path: &Path) -> Result<(), PgError> {
+    sync_removal(path, std::fs::remove_file(path))
+}
+
+fn sync_removal(path: &Path, removed: std::io::Result<()>) -> Result<(), PgError> {
+    match removed {
+        Ok(()) => sync_parent(path),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(PgError::file("remove", path)(error)),
+    }
+}
+
+/// Makes `path` hold `content`, for the agent's eyes only.
+pub fn write_private(path: &Path, content: &str) -> Result<(), PgError> {
+    let write = || {
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(path)?;
+        file.write_all(content.as_bytes())?;
+        file.sync_all()
+    };
+    write().map_err(PgError::file("write", path))?;
+    sync_parent(path)
+}
+
+/// Creates a directory for the server's account unless it exists. The caller flushes the parent if necessary.
+pub fn ensure_dir(path: &Path, mode: u32) -> Result<(), PgError> {
+    match os_account::managed::create_dir(path, mode) {
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
+        result => result.map_err(PgError::file("create", path)),
+    }
+}

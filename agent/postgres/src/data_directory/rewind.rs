@@ -1,0 +1,259 @@
+//! Bringing a diverged data directory back onto the primary's timeline.
+
+use crate::configuration::conf::INCLUDE_FILE;
+use crate::configuration::conf_text::quote_setting;
+use crate::configuration::node_files::Handle;
+use crate::data_directory::aside::{free_name, utc_stamp};
+use crate::data_directory::control_file::ControlData;
+use crate::data_directory::data_dir::blocked_way;
+use crate::data_directory::fork_point::fork_point;
+use crate::processes::program::Program;
+use crate::server::lifecycle::{STANDBY_SIGNAL, is_shut_down};
+use crate::{
+    Instance, PgError, RewindReport, ServerConf, StopMode, data_directory::durable_file, wal::wal_files,
+};
+use agent_core::pg::{ControlState, Lsn, Position, TimelineHistory, TimelineId};
+use agent_core::view::Upstream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const DOING: &str = "rewind the data directory";
+const SQL_WITHIN: Duration = Duration::from_secs(5);
+/// How long crash recovery may write nothing. It can spend a long time reading pages into shared buffers.
+const RECOVERY_STALL: Duration = Duration::from_secs(3600);
+const POLL: Duration = Duration::from_millis(20);
+/// The mark of a rewind that has begun to change files, in the agent's directory.
+const MARK: &str = "rewind.unfinished";
+/// What `pg_rewind` says just before it changes the first file.
+const FIRST_CHANGE: &str = "need to copy";
+
+impl Instance {
+    /// Makes this stopped data directory able to follow the server at `from`: copies the WAL beyond the fork to
+    /// `<data_dir>.diverged/<UTC time>/` and runs `pg_rewind`. Where the histories have not parted nothing is changed.
+    ///
+    /// A server that was not shut down cleanly is first recovered as a standby without upstream. The source counts only
+    /// when its control file is on its new timeline: until its first checkpoint `pg_rewind` would find nothing to do.
+    /// Exit status 0 is not the last word: that the standby streams afterwards is.
+    ///
+    /// # Errors
+    /// When the source cannot be asked or belongs to another cluster, or `pg_rewind` fails. If it had begun to change
+    /// files, the data directory counts as unusable from then on and must be set aside.
+    pub async fn rewind(&self, from: &Upstream) -> Result<RewindReport, PgError> {
+        let result = self.rewind_unnoted(from).await;
+        self.note(result)
+    }
+
+    /// Whether a rewind has left the data directory half changed: it is not started before it is made anew.
+    #[must_use]
+    pub fn half_rewound(&self) -> bool {
+        unfinished(&self.config().state_dir).is_some()
+    }
+
+    async fn rewind_unnoted(&self, from: &Upstream) -> Result<RewindReport, PgError> {
+        if let Some(why) = unfinished(&self.config().state_dir) {
+            return Err(PgError::Unusable {
+                path: self.config().data_dir.clone(),
+                why,
+            });
+        }
+        if !is_shut_down(&self.existing_control()?) {
+            self.recover_first().await?;
+        }
+        if self.process().pid().is_none() {
+            // Its log collector may outlive a server that has just ended.
+            self.wait_exit(SQL_WITHIN).await?;
+        }
+        let _claim = self.claim(DOING, "rewind")?;
+        let control = self.existing_control()?;
+        let source = self.ask_source(from, control.file.system_id).await?;
+        let own = self.history(control.file.newest_timeline())?;
+        let end = self.end_of_wal(&control)?;
+        let fork = fork_point(&own, &source.history).ok_or_else(|| PgError::Unrelated {
+            path: self.config().data_dir.clone(),
+        })?;
+        if end <= fork.lsn {
+            return Ok(RewindReport {
+                rewound: false,
+                fork,
+                diverged_wal: None,
+            });
+        }
+        let instance = self.clone();
+        let copying = tokio::task::spawn_blocking(move || {
+            instance.keep_diverged_wal(&own, fork, end, control.segment_size)
+        });
+        let diverged_wal = copying.await.map_err(|error| PgError::Process {
+            action: "copy the diverged WAL".to_owned(),
+            source: std::io::Error::other(error),
+        })??;
+        self.run_rewind(from).await?;
+        Ok(RewindReport {
+            rewound: true,
+            fork,
+            diverged_wal: Some(diverged_wal),
+        })
+    }
+
+    async fn run_rewind(&self, from: &Upstream) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        self.save_node_files(data_dir)?;
+        let credentials = self.credentials();
+        // It writes files, and may fail: nothing has been changed yet.
+        let source = self.source(from, &credentials.rewind_user, Some(&self.database()))?;
+        let mark = self.config().state_dir.join(MARK);
+        let note = format!("{}\n", data_dir.display());
+        durable_file::write_private(&mark, &note)?;
+        let mut program = Program::new("pg_rewind")
+            .arg("--target-pgdata")
+            .arg(data_dir)
+            .arg(format!("--source-server={source}"))
+            .arg("--progress")
+            .env("PGPASSWORD", credentials.rewind_password.expose().to_owned());
+        if self.fetches_target_wal()? {
+            program = program.arg("--restore-target-wal");
+        }
+        let mut changing = false;
+        let result = self
+            .run(program, |line| {
+                changing |= line.contains(FIRST_CHANGE);
+                line.contains(" kB (")
+            })
+            .await;
+        if let Err(error) = result {
+            if changing {
+                return Err(error);
+            }
+            durable_file::remove_private(&mark)?;
+            self.discard_saved_node_files()?;
+            // What it says of its source is in the words of that server's locale: the source itself tells whether it was at fault.
+            return Err(match self.open_source(from).await {
+                Ok(_) => error,
+                Err(unreachable) => unreachable,
+            });
+        }
+        self.restore_node_files(data_dir)?;
+        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
+        durable_file::remove_private(&mark)?;
+        self.data_dir_replaced();
+        self.discard_saved_node_files()
+    }
+
+    /// Whether `pg_rewind` may fetch WAL that this server has recycled already. It reads the command from the stopped
+    /// server's configuration, which the next start writes anew.
+    fn fetches_target_wal(&self) -> Result<bool, PgError> {
+        let of_operator = self.last_operators().parameters.remove("restore_command");
+        let command = match (&self.config().wal_commands, &of_operator) {
+            (Some(commands), _) => &commands.exact,
+            (None, Some(command)) if !command.trim().is_empty() => command,
+            (None, _) => return Ok(false),
+        };
+        let path = self.config().data_dir.join(INCLUDE_FILE);
+        let mut text = os_account::read_to_string(&path).map_err(PgError::file("read", &path))?;
+        text.push_str(&format!(
+            "# for a rewind\nrestore_command = {}\n",
+            quote_setting(command)
+        ));
+        durable_file::replace(&path, &text, 0o600)?;
+        Ok(true)
+    }
+
+    /// Starts the server as a standby that follows nobody, lets it read all of its WAL, and shuts it down cleanly.
+    async fn recover_first(&self) -> Result<(), PgError> {
+        let alone = ServerConf::alone();
+        let conf = self.last_conf().map_or(alone, |conf| ServerConf {
+            upstream: None,
+            slot: None,
+            recovery: None,
+            ..conf
+        });
+        self.start(&conf).await?;
+        let recovery = async {
+            while self.tail_position().await.is_err() {
+                if self.process().pid().is_none() {
+                    let (said, log) = self.log_tail();
+                    return Err(PgError::StartFailed { said, log });
+                }
+                tokio::time::sleep(POLL).await;
+            }
+            Ok(())
+        };
+        let recovered = self
+            .while_writing("complete crash recovery", RECOVERY_STALL, Box::pin(recovery))
+            .await;
+        if matches!(recovered, Err(PgError::StartFailed { .. })) {
+            return recovered;
+        }
+        self.stop(StopMode::Fast, SQL_WITHIN * 12).await?;
+        self.wait_exit(SQL_WITHIN * 12).await?;
+        recovered
+    }
+
+    /// Where this stopped server's WAL ends.
+    fn end_of_wal(&self, control: &ControlData) -> Result<Lsn, PgError> {
+        if control.file.state == ControlState::ShutDown {
+            return Ok(wal_files::end_of_checkpoint(&self.config().data_dir, control)?.lsn);
+        }
+        Ok(control.file.min_recovery.max(control.file.checkpoint))
+    }
+
+    /// Copies the segments that hold WAL beyond the fork, and returns where to.
+    fn keep_diverged_wal(
+        &self,
+        own: &TimelineHistory,
+        fork: Position,
+        end: Lsn,
+        segment_size: u64,
+    ) -> Result<PathBuf, PgError> {
+        let root = self.config().beside(".diverged");
+        durable_file::ensure_dir(&root, 0o700)?;
+        if let Some(why) = blocked_way(&root, self.account()) {
+            return Err(PgError::Unusable { path: root, why });
+        }
+        let place = free_name(&root.join(utc_stamp(agent_ports::wall_time::now())));
+        durable_file::ensure_dir(&place, 0o700)?;
+        let folder = wal_files::folder(&self.config().data_dir);
+        let first = fork.lsn.0 - fork.lsn.0 % segment_size;
+        let belongs = |timeline: TimelineId| timeline >= fork.timeline && own.end_of(timeline).is_some();
+        for entry in std::fs::read_dir(&folder)
+            .map_err(PgError::file("list", &folder))?
+            .flatten()
+        {
+            let name = entry.file_name();
+            let segment = name
+                .to_str()
+                .and_then(|name| wal_files::parse_segment_name(name, segment_size));
+            let wanted =
+                segment.is_some_and(|(timeline, start)| belongs(timeline) && start.0 >= first && start < end);
+            let history = name.to_str().is_some_and(|name| name.ends_with(".history"));
+            if (wanted || history)
+                && let Some(file) = Handle::open(&folder, Path::new(&name))?
+            {
+                copy_durably(&file.path(), &place.join(&name))?;
+            }
+        }
+        durable_file::sync_parent(&place.join("."))?;
+        durable_file::sync_parent(&place)?;
+        Ok(place)
+    }
+}
+
+fn copy_durably(from: &Path, to: &Path) -> Result<(), PgError> {
+    os_account::copy(from, to).map_err(PgError::file("copy to", to))?;
+    let sync = || os_account::open(to)?.sync_all();
+    sync().map_err(PgError::file("flush", to))
+}
+
+/// Why the data directory is unusable, if a rewind of it was interrupted after its first change.
+pub(crate) fn unfinished(state_dir: &Path) -> Option<String> {
+    let noted = std::fs::read_to_string(state_dir.join(MARK)).ok()?;
+    Some(format!(
+        "a rewind of {} was interrupted and left the data directory inconsistent; it will be set aside \
+         and the node reinitialized",
+        noted.trim()
+    ))
+}
+
+/// To be called when the data directory that the mark is about is out of the way.
+pub(crate) fn forget_unfinished(state_dir: &Path) -> Result<(), PgError> {
+    durable_file::remove_private(&state_dir.join(MARK))
+}

@@ -1,0 +1,151 @@
+//! Checks that the file systems allow a data directory to be created or replaced.
+
+use crate::data_directory::tablespaces::{server_folder, spaces};
+use crate::{Instance, PgError};
+use agent_core::units::Size;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The directories that grow with the database. Retained WAL and this node's logs are not part of a new copy.
+const DATA: [&str; 5] = ["base", "global", "pg_xact", "pg_multixact", "pg_commit_ts"];
+/// The minimum for the WAL that a new copy needs in order to start.
+const WAL_BYTES: u64 = 32 << 20;
+
+/// Rejects a data directory that is a mount point without a database cluster. A new data directory is installed by
+/// renaming it, which is impossible there.
+///
+/// # Errors
+/// [`PgError::Unusable`] if the directory is such a mount point.
+pub fn reject_empty_mount_point(data_dir: &Path) -> Result<(), PgError> {
+    match data_dir.join("PG_VERSION").try_exists() {
+        Ok(false) => reject_mount_point(data_dir),
+        // The agent reports an unreadable data directory when it inspects it.
+        Ok(true) | Err(_) => Ok(()),
+    }
+}
+
+fn reject_mount_point(data_dir: &Path) -> Result<(), PgError> {
+    // Device numbers would miss bind mounts. Without the mount table, the rename itself fails safely.
+    let (Ok(path), Ok(mounts)) = (data_dir.canonicalize(), fs::read("/proc/self/mountinfo")) else {
+        return Ok(());
+    };
+    if !is_mounted(&String::from_utf8_lossy(&mounts), &path) {
+        return Ok(());
+    }
+    Err(PgError::Unusable {
+        path: data_dir.to_owned(),
+        why: format!(
+            "a mount point cannot be initialized or replaced; set \"data_dir\" to a subdirectory, such as \"{}\"",
+            data_dir.join("pgdata").display()
+        ),
+    })
+}
+
+fn is_mounted(mountinfo: &str, path: &Path) -> bool {
+    let escaped = path
+        .to_string_lossy()
+        .replace('\\', r"\134")
+        .replace(' ', r"\040");
+    mountinfo
+        .lines()
+        .any(|line| line.split(' ').nth(4) == Some(escaped.as_str()))
+}
+
+/// The space used below `path`, without temporary files. A running server may delete files concurrently.
+fn disk_usage(path: &Path) -> io::Result<u64> {
+    let measure = || -> io::Result<u64> {
+        let metadata = fs::symlink_metadata(path)?;
+        let mut bytes = metadata.blocks() * 512;
+        if metadata.is_dir() && !path.ends_with("pgsql_tmp") {
+            for entry in fs::read_dir(path)? {
+                bytes += disk_usage(&entry?.path())?;
+            }
+        }
+        Ok(bytes)
+    };
+    match measure() {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+        result => result,
+    }
+}
+
+fn require_space(path: PathBuf, used: u64, free: u64) -> Result<(), PgError> {
+    let needed = used + used / 20;
+    if needed <= free {
+        return Ok(());
+    }
+    Err(PgError::NoSpaceForCopy {
+        path,
+        needed: Size(needed).to_string(),
+        free: Size(free).to_string(),
+    })
+}
+
+impl Instance {
+    /// Checks that the data directory can be moved aside.
+    ///
+    /// # Errors
+    /// [`PgError::Unusable`] if it is a mount point.
+    pub fn check_movable(&self) -> Result<(), PgError> {
+        reject_mount_point(self.data_dir())
+    }
+
+    /// Checks that each volume can hold a second copy of this node's data. Blocks while it measures every file.
+    ///
+    /// # Errors
+    /// [`PgError::NoSpaceForCopy`], or a file error if the size or the free space is unknown.
+    pub fn check_space_for_copy(&self) -> Result<(), PgError> {
+        let data_dir = self.data_dir();
+        let usage = |path: &Path| disk_usage(path).map_err(PgError::file("determine the size of", path));
+        let mut volumes: BTreeMap<u64, (PathBuf, u64)> = BTreeMap::new();
+        let mut add = |path: &Path, bytes: u64| -> Result<(), PgError> {
+            let device = fs::metadata(path).map_err(PgError::file("access", path))?.dev();
+            volumes.entry(device).or_insert_with(|| (path.to_owned(), 0)).1 += bytes;
+            Ok(())
+        };
+        let parent = data_dir.parent().unwrap_or(data_dir);
+        add(parent, WAL_BYTES)?;
+        for name in DATA {
+            add(parent, usage(&data_dir.join(name))?)?;
+        }
+        for space in spaces(data_dir)? {
+            if let Some(directory) = server_folder(&space.location, self.major())? {
+                add(&space.location, usage(&directory)?)?;
+            }
+        }
+        for (path, used) in volumes.into_values() {
+            let volume = nix::sys::statvfs::statvfs(&path)
+                .map_err(io::Error::from)
+                .map_err(PgError::file("determine the free space of", &path))?;
+            require_space(path, used, volume.blocks_available() * volume.fragment_size())?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_mount_point_itself_is_rejected() {
+        let mounts = r"36 35 98:0 /source /mnt/pg\040data rw - ext4 /dev/sdb rw";
+        assert!(is_mounted(mounts, Path::new("/mnt/pg data")));
+        for path in ["/mnt/pg data/pgdata", "/mnt", "/source"] {
+            assert!(!is_mounted(mounts, Path::new(path)), "{path}");
+        }
+        let dir = tempfile::tempdir().expect("a directory");
+        assert!(reject_empty_mount_point(dir.path()).is_ok());
+        assert!(reject_empty_mount_point(&dir.path().join("missing")).is_ok());
+    }
+
+    #[test]
+    fn a_second_copy_does_not_fit_on_a_half_full_volume() {
+        assert!(require_space(PathBuf::new(), 400, 600).is_ok());
+        let result = require_space(PathBuf::new(), 500, 500);
+        assert!(matches!(result, Err(PgError::NoSpaceForCopy { .. })));
+    }
+}

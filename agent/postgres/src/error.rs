@@ -1,0 +1,184 @@
+//! What can go wrong with a server, said so that an operator knows what to do next.
+
+use agent_core::pg::{Lsn, TimelineId};
+use agent_core::units::Span;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Why something could not be done to or learned from the PostgreSQL instance.
+#[derive(Debug, thiserror::Error)]
+pub enum PgError {
+    /// No usable server programs.
+    #[error(
+        "could not find PostgreSQL binaries (searched {looked}); install the server package or set \
+         \"bin_dir\" to the directory that contains \"postgres\"; versions 13 to 18 are supported"
+    )]
+    NoBinaries { looked: String },
+    /// The programs and the data directory are of different major versions.
+    #[error(
+        "data directory \"{data_dir}\" was initialized by PostgreSQL {data}, but the binaries in \
+         \"{bin_dir}\" are version {programs}; install the server package of version {data} or set \
+         \"bin_dir\" to its binaries"
+    )]
+    WrongVersion {
+        data_dir: PathBuf,
+        data: u32,
+        bin_dir: PathBuf,
+        programs: u32,
+    },
+    /// A setting of ours has an impossible value.
+    #[error("invalid setting \"{name}\": {why}")]
+    Setting { name: String, why: String },
+    /// The data directory must not be touched as it is.
+    #[error("cannot use data directory \"{path}\": {why}")]
+    Unusable { path: PathBuf, why: String },
+    /// The operating system refused a file operation.
+    #[error("could not {action} \"{path}\": {source}; {}", advice(.source, .path))]
+    File {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
+    /// The control file is missing, damaged or of an unknown layout.
+    #[error(
+        "could not read control file \"{path}\": {why}; if the disk is healthy, move the data directory \
+         away to reinitialize the node"
+    )]
+    ControlFile { path: PathBuf, why: String },
+    /// A process could not be started or signalled.
+    #[error("could not {action}: {source}; check the process limits and the user that the agent runs as")]
+    Process { action: String, source: io::Error },
+    /// The server ended while it was being started.
+    #[error("could not start the server: {said}; see the log in {log}")]
+    StartFailed { said: String, log: PathBuf },
+    /// The operation needs a running server.
+    #[error("could not {doing}: no server is running on this data directory; start it first")]
+    NotRunning { doing: &'static str },
+    /// The operation needs a stopped server.
+    #[error("could not {doing}: process {pid} is still using this data directory; stop it first")]
+    StillRunning { doing: &'static str, pid: i32 },
+    /// No session could be opened. `answered`: it was the server that refused.
+    #[error("could not connect to the server at {to}: {why}")]
+    Connect { to: String, why: String, answered: bool },
+    /// The server takes no sessions yet, or no longer.
+    #[error("the server at {to} is not accepting connections ({why}); try again when it is ready")]
+    NotReady { to: String, why: String },
+    /// The server refused a statement.
+    #[error("could not {doing}: {why}")]
+    Sql { doing: &'static str, why: String },
+    /// There was no answer in time.
+    #[error("could not {doing} within {}: {why}", span(.after))]
+    Deadline {
+        doing: &'static str,
+        after: Duration,
+        why: String,
+    },
+    /// A promotion would lead, or has led, to a timeline that another epoch owns.
+    #[error(
+        "the promotion would begin timeline {found}, but {reserved} was reserved for it: {why}; \
+         do not open this server to clients"
+    )]
+    Timeline {
+        reserved: TimelineId,
+        found: TimelineId,
+        why: String,
+    },
+    /// A standby cannot replay WAL that it has received.
+    #[error(
+        "cannot promote the standby: it received WAL up to {expected}, but replay stopped at {replayed}; \
+         check the server log and the disk that holds pg_wal"
+    )]
+    DamagedWal { replayed: Lsn, expected: Lsn },
+    /// The commit is in the local WAL, but the synchronous standbys did not acknowledge it.
+    #[error(
+        "the commit was not acknowledged by the synchronous standbys ({why}); it may not survive a \
+         failover, so the server must not accept writes until a commit is acknowledged"
+    )]
+    NotAcknowledged { why: String },
+    /// One of PostgreSQL's programs failed.
+    #[error("{program} failed ({status}): {said}; {advice}; its output is in {log}")]
+    Program {
+        program: &'static str,
+        status: String,
+        said: String,
+        advice: &'static str,
+        log: PathBuf,
+    },
+    /// A role with one of our names exists and has rights that it must not have.
+    #[error(
+        "role \"{role}\" is a superuser, and its password would be known to every node; choose another \
+         name, or run ALTER ROLE \"{role}\" NOSUPERUSER"
+    )]
+    RoleIsSuperuser { role: String },
+    /// The data directory has no history in common with the server that it is to follow.
+    #[error("data directory \"{path}\" has no timeline in common with its source and must be reinitialized")]
+    Unrelated { path: PathBuf },
+    /// A new copy does not fit next to the old data.
+    #[error(
+        "not enough space in \"{path}\" to reinitialize the node: about {needed} needed, {free} available; \
+         free disk space, or run \"pgctl reinit\" with --delete-old-data"
+    )]
+    NoSpaceForCopy {
+        path: PathBuf,
+        needed: String,
+        free: String,
+    },
+    /// Another job is at work on the data directory.
+    #[error("could not {doing}: {job} is in progress on this data directory; wait for it to finish")]
+    Busy { doing: &'static str, job: String },
+}
+
+impl PgError {
+    /// Whether a rewind that failed with this fails again, whatever becomes of the network, the source and its roles. Only then is
+    /// the data directory to be given up for a new copy.
+    #[must_use]
+    pub fn is_in_the_data(&self) -> bool {
+        match self {
+            // What the source had to do with was told from it: see `rewind`.
+            PgError::Program { said, .. } => !said.contains("No space left on device"),
+            PgError::Unrelated { .. } | PgError::ControlFile { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Whether the server refused for lack of a privilege, a `pg_hba.conf` entry or the database, which no retry changes.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        let (PgError::Connect { why, .. } | PgError::Sql { why, .. }) = self else {
+            return false;
+        };
+        ["42501", "28000", "3D000"]
+            .iter()
+            .any(|code| why.contains(&format!("(SQLSTATE {code})")))
+    }
+
+    pub(crate) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PgError {
+        let path = path.to_owned();
+        move |source| PgError::File { action, path, source }
+    }
+}
+
+fn span(duration: &Duration) -> Span {
+    Span(*duration)
+}
+
+fn advice(error: &io::Error, path: &Path) -> String {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            "free some space on that file system".to_owned()
+        }
+        io::ErrorKind::PermissionDenied => {
+            format!(
+                "check the ownership of the path and its parent directories (namei -l {})",
+                path.display()
+            )
+        }
+        io::ErrorKind::ResourceBusy | io::ErrorKind::CrossesDevices => {
+            "if the path is a mount point, set \"data_dir\" to a subdirectory".to_owned()
+        }
+        io::ErrorKind::ReadOnlyFilesystem => "the file system is mounted read-only: see `dmesg`".to_owned(),
+        io::ErrorKind::NotFound => "check the path in the configuration".to_owned(),
+        _ => "check dmesg for disk errors".to_owned(),
+    }
+}

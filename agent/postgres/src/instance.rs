@@ -1,0 +1,355 @@
+//! The handle on one instance, and what it remembers between two operations.
+
+use crate::configuration::certificates::Certificates;
+use crate::configuration::refused::Refused;
+use crate::configuration::user_settings::Trials;
+use crate::data_directory::control_file::{self, ControlData};
+use crate::processes::account::Account;
+use crate::processes::binaries::Binaries;
+use crate::processes::cgroup::Cgroup;
+use crate::processes::postmaster::ServerProcess;
+use crate::processes::proc_table::{Process, find_postmaster};
+use crate::processes::target::KillTarget;
+use crate::replication::logical_slots::Copies;
+use crate::sql::control::ControlSessions;
+use crate::sql::observe::Memory;
+use crate::{Credentials, InstanceConfig, PgError, ServerConf, TreeKiller, data_directory::data_dir};
+use agent_core::pg::{ControlFile, TimelineHistory, TimelineId};
+use nix::sys::signal::Signal;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
+
+/// One PostgreSQL instance; cheap to clone, all clones being the same instance.
+#[derive(Clone)]
+pub struct Instance {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    config: InstanceConfig,
+    binaries: Binaries,
+    account: Account,
+    credentials: Mutex<Credentials>,
+    certificates: Certificates,
+    target: Arc<KillTarget>,
+    process: Arc<ServerProcess>,
+    control: ControlSessions,
+    last_conf: Mutex<Option<ServerConf>>,
+    confirmed: Mutex<Option<Confirmed>>,
+    job: Mutex<Option<&'static str>>,
+    trouble: Mutex<Option<String>>,
+    histories: Mutex<BTreeMap<TimelineId, TimelineHistory>>,
+    /// The highest number that a timeline had here when the data strayed. A rewind removes its history, and somebody may have followed it.
+    strayed_on: AtomicU32,
+    memory: Memory,
+    refused: Refused,
+    copies: Copies,
+    trials: Trials,
+}
+
+/// Which configuration the running server was seen to have in force.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Confirmed {
+    pub postmaster: i32,
+    pub conf: ServerConf,
+}
+
+impl fmt::Debug for Instance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Instance")
+            .field("data_dir", &self.inner.config.data_dir)
+            .field("version_num", &self.inner.binaries.version_num())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Instance {
+    /// Finds the server's programs and user and checks the settings; touches neither server nor data.
+    ///
+    /// # Errors
+    /// When no programs of a fitting version are there, the user cannot be used, or a setting has an impossible value.
+    pub fn open(config: InstanceConfig, credentials: Credentials) -> Result<Instance, PgError> {
+        config.check()?;
+        let account = Account::resolve(&config)?;
+        // This runs a program, so the account must be registered first.
+        let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
+        let cgroup = Cgroup::prepare(&config.cluster_name, &config.node_name, &config.data_dir);
+        let target = Arc::new(KillTarget::new(&config.data_dir, cgroup, &config.state_dir));
+        Ok(Instance {
+            inner: Arc::new(Inner {
+                process: Arc::new(ServerProcess::new(Arc::clone(&target))),
+                target,
+                binaries,
+                account,
+                credentials: Mutex::new(credentials),
+                certificates: Certificates::default(),
+                control: ControlSessions::default(),
+                last_conf: Mutex::default(),
+                confirmed: Mutex::default(),
+                job: Mutex::default(),
+                trouble: Mutex::default(),
+                histories: Mutex::default(),
+                strayed_on: AtomicU32::default(),
+                memory: Memory::default(),
+                refused: Refused::default(),
+                copies: Copies::default(),
+                trials: Trials::default(),
+                config,
+            }),
+        })
+    }
+
+    /// Until this agent ends, no grant that it pledges to takes a number up to that one.
+    pub(crate) fn remember_strayed(&self, newest: Option<TimelineId>) {
+        let number = newest.map_or(0, |timeline| timeline.0);
+        self.inner.strayed_on.fetch_max(number, Ordering::Relaxed);
+    }
+
+    pub(crate) fn strayed_on(&self) -> Option<TimelineId> {
+        let number = self.inner.strayed_on.load(Ordering::Relaxed);
+        (number > 0).then_some(TimelineId(number))
+    }
+
+    /// `server_version_num` of the programs, such as 150018 or 180006.
+    #[must_use]
+    pub fn version_num(&self) -> u32 {
+        self.inner.binaries.version_num()
+    }
+
+    /// Replaces the passwords; takes effect in files and roles with the next operation that writes them.
+    pub fn set_credentials(&self, credentials: Credentials) {
+        *lock(&self.inner.credentials) = credentials;
+        *lock(&self.inner.confirmed) = None;
+    }
+
+    /// Reads the control file; `None` where there is no data directory. Does not need or ask a server.
+    ///
+    /// # Errors
+    /// [`PgError::ControlFile`] when it is damaged or of an unknown layout.
+    pub fn control_file(&self) -> Result<Option<ControlFile>, PgError> {
+        Ok(self.control_data()?.map(|control| control.file))
+    }
+
+    /// The data directory.
+    #[must_use]
+    pub fn data_dir(&self) -> &std::path::Path {
+        &self.inner.config.data_dir
+    }
+
+    /// Who the server runs as: user and group.
+    #[must_use]
+    pub fn server_account(&self) -> (u32, u32) {
+        (self.inner.account.uid.as_raw(), self.inner.account.gid.as_raw())
+    }
+
+    /// The superuser that the agent connects as.
+    #[must_use]
+    pub fn superuser(&self) -> &str {
+        &self.inner.config.superuser
+    }
+
+    /// A program that will run as the server's user.
+    #[must_use]
+    pub fn program_command(&self, path: &std::path::Path) -> std::process::Command {
+        self.inner.account.command(path, |_| {})
+    }
+
+    /// The postmaster's process id, `None` from the moment it is dead.
+    #[must_use]
+    pub fn postmaster(&self) -> watch::Receiver<Option<i32>> {
+        self.inner.process.subscribe()
+    }
+
+    /// What ends every process of this instance at once.
+    #[must_use]
+    pub fn killer(&self) -> TreeKiller {
+        TreeKiller::new(Arc::clone(&self.inner.target))
+    }
+
+    pub(crate) fn config(&self) -> &InstanceConfig {
+        &self.inner.config
+    }
+
+    pub(crate) fn binaries(&self) -> &Binaries {
+        &self.inner.binaries
+    }
+
+    pub(crate) fn major(&self) -> u32 {
+        self.inner.binaries.major()
+    }
+
+    pub(crate) fn account(&self) -> &Account {
+        &self.inner.account
+    }
+
+    pub(crate) fn credentials(&self) -> Credentials {
+        lock(&self.inner.credentials).clone()
+    }
+
+    pub(crate) fn target(&self) -> &Arc<KillTarget> {
+        &self.inner.target
+    }
+
+    pub(crate) fn process(&self) -> &Arc<ServerProcess> {
+        &self.inner.process
+    }
+
+    pub(crate) fn postmaster_process(&self) -> Option<Process> {
+        self.process().pid().and_then(Process::read)
+    }
+
+    /// The process IDs of the backends whose clients connected over TCP.
+    #[must_use]
+    pub fn tcp_backends(&self) -> std::collections::BTreeSet<i32> {
+        let postmaster = self.postmaster_process();
+        let children = postmaster.iter().flat_map(Process::children);
+        // The title of such a backend contains "host(port)".
+        let over_tcp = |child: &Process| child.title().contains('(') && !child.is_one_of(&["walsender"]);
+        children.filter(over_tcp).map(|child| child.pid).collect()
+    }
+
+    /// The postmaster's children.
+    pub(crate) fn children(&self) -> Vec<Process> {
+        self.postmaster_process()
+            .map(|process| process.children())
+            .unwrap_or_default()
+    }
+
+    /// Signals those of `pids` that are children of the postmaster.
+    pub(crate) fn signal_children(&self, pids: &[String], signal: Signal) {
+        let processes = pids.iter().filter_map(|pid| Process::read(pid.parse().ok()?));
+        for child in processes.filter(|process| Some(process.parent) == self.process().pid()) {
+            child.signal(signal);
+        }
+    }
+
+    pub(crate) fn control(&self) -> &ControlSessions {
+        &self.inner.control
+    }
+
+    pub(crate) fn memory(&self) -> &Memory {
+        &self.inner.memory
+    }
+
+    pub(crate) fn refused(&self) -> &Refused {
+        &self.inner.refused
+    }
+
+    pub(crate) fn certificates(&self) -> &Certificates {
+        &self.inner.certificates
+    }
+
+    pub(crate) fn copies(&self) -> &Copies {
+        &self.inner.copies
+    }
+
+    pub(crate) fn trials(&self) -> &Trials {
+        &self.inner.trials
+    }
+
+    pub(crate) fn control_data(&self) -> Result<Option<ControlData>, PgError> {
+        control_file::read(&self.inner.config.data_dir)
+    }
+
+    /// The control file, for operations that make no sense without a data directory.
+    pub(crate) fn existing_control(&self) -> Result<ControlData, PgError> {
+        self.control_data()?.ok_or_else(|| PgError::Unusable {
+            path: self.inner.config.data_dir.clone(),
+            why: data_dir::NO_DATA.to_owned(),
+        })
+    }
+
+    pub(crate) fn last_conf(&self) -> Option<ServerConf> {
+        lock(&self.inner.last_conf).clone()
+    }
+
+    pub(crate) fn remember_conf(&self, conf: &ServerConf) {
+        *lock(&self.inner.last_conf) = Some(conf.clone());
+    }
+
+    pub(crate) fn confirmed(&self) -> Option<Confirmed> {
+        lock(&self.inner.confirmed).clone()
+    }
+
+    pub(crate) fn set_confirmed(&self, confirmed: Option<Confirmed>) {
+        *lock(&self.inner.confirmed) = confirmed;
+    }
+
+    pub(crate) fn trouble(&self) -> Option<String> {
+        lock(&self.inner.trouble).clone()
+    }
+
+    /// Remembers why an operation on the data directory failed, for observations; a success clears it.
+    pub(crate) fn note<T>(&self, result: Result<T, PgError>) -> Result<T, PgError> {
+        *lock(&self.inner.trouble) = result.as_ref().err().map(ToString::to_string);
+        result
+    }
+
+    /// The history of a timeline, read once: the content of a history file never changes.
+    pub(crate) fn history(&self, timeline: TimelineId) -> Result<TimelineHistory, PgError> {
+        if let Some(known) = lock(&self.inner.histories).get(&timeline) {
+            return Ok(known.clone());
+        }
+        let history = crate::wal::wal_files::history(&self.inner.config.data_dir, timeline)?;
+        lock(&self.inner.histories).insert(timeline, history.clone());
+        Ok(history)
+    }
+
+    /// The job that is at work on the data directory.
+    pub(crate) fn job(&self) -> Option<&'static str> {
+        *lock(&self.inner.job)
+    }
+
+    /// Claims the data directory for a job that needs it without a server, until the claim is dropped.
+    pub(crate) fn claim(&self, doing: &'static str, job: &'static str) -> Result<Claim, PgError> {
+        if let Some(pid) = self.process().pid() {
+            return Err(PgError::StillRunning { doing, pid });
+        }
+        let running = self.target().refresh_folder().and_then(find_postmaster);
+        if let Some(process) = running {
+            return Err(PgError::StillRunning {
+                doing,
+                pid: process.pid,
+            });
+        }
+        self.end_remains()?;
+        let mut current = lock(&self.inner.job);
+        if let Some(other) = *current {
+            return Err(PgError::Busy {
+                doing,
+                job: other.to_owned(),
+            });
+        }
+        *current = Some(job);
+        Ok(Claim {
+            instance: self.clone(),
+        })
+    }
+
+    /// Forgets what was learned of a data directory that another one has replaced.
+    pub(crate) fn data_dir_replaced(&self) {
+        lock(&self.inner.histories).clear();
+        self.set_confirmed(None);
+        self.target().forget_servers();
+        self.target().refresh_folder();
+    }
+}
+
+/// While it lives, no other job may touch the data directory.
+pub(crate) struct Claim {
+    instance: Instance,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        *lock(&self.instance.inner.job) = None;
+    }
+}
+
+/// A panic elsewhere leaves these values whole: each is replaced in one step.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

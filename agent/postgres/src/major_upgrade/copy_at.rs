@@ -1,0 +1,123 @@
+//! A copy of the running server's data as they were at one exact point of its WAL: from there on the rows can be replicated.
+
+use crate::major_upgrade::pg_upgrade::Successor;
+use crate::processes::program::Program;
+use crate::replication::slots::UPGRADE_SLOTS;
+use crate::sql::session::{Session, TEMPLATE};
+use crate::{Instance, PgError, data_directory::durable_file};
+use agent_core::pg::{Lsn, telling_lines};
+use agent_core::redact;
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(500);
+/// How long the copy's server may take until it has its lock file.
+const STARTS_WITHIN: Duration = Duration::from_secs(60);
+
+/// Keeps the WAL that the copy still needs.
+fn slot() -> String {
+    format!("{UPGRADE_SLOTS}copy")
+}
+
+impl Instance {
+    /// Copies the data directory while its server goes on, which takes as long as a base backup does.
+    ///
+    /// # Errors
+    /// When the copy does not come off.
+    pub async fn copy_for(&self, successor: &Successor) -> Result<(), PgError> {
+        self.end_copying().await?;
+        let mut copy = self.reaching(Program::new("pg_basebackup"));
+        for argument in self.map_tablespaces_of_copy()? {
+            copy = copy.arg(argument);
+        }
+        let copy = copy
+            .arg("--pgdata")
+            .arg(successor.copy())
+            .arg("--wal-method=stream")
+            .arg("--checkpoint=fast")
+            .arg("--create-slot")
+            .arg(format!("--slot={}", slot()));
+        self.run(copy, |_| false).await.map(drop)
+    }
+
+    /// Has the copy replay everything that was committed before `end`, and nothing else, and shuts it down as a primary.
+    ///
+    /// # Errors
+    /// When its server does not come so far.
+    pub async fn bring_copy_to(&self, successor: &Successor, end: Lsn) -> Result<(), PgError> {
+        let copy = successor.copy();
+        self.has_no_newer_tablespace(&copy)?;
+        let config = self.config();
+        let port = config.port;
+        let upstream = crate::write_conninfo(&[
+            ("host", &config.socket_dir.to_string_lossy()),
+            ("port", &port.to_string()),
+            ("user", &config.superuser),
+            ("application_name", "pgctl-upgrade"),
+        ]);
+        // It runs beside the primary, for a moment, with nobody but the agent.
+        let settings = format!(
+            "listen_addresses = ''\nunix_socket_directories = {}\nunix_socket_permissions = 0700\nport = {port}\n\
+             shared_buffers = '128MB'\nhuge_pages = off\nlogging_collector = off\nssl = off\narchive_mode = off\n\
+             synchronous_standby_names = ''\nrestore_command = ''\nprimary_slot_name = '{}'\n\
+             primary_conninfo = {}\n\
+             recovery_target_lsn = '{end}'\nrecovery_target_inclusive = off\nrecovery_target_action = promote\n",
+            pg_quote::setting(&copy.to_string_lossy()),
+            slot(),
+            pg_quote::setting(&upstream),
+        );
+        durable_file::replace(&copy.join("postgresql.auto.conf"), settings, 0o600)?;
+        durable_file::replace(&copy.join("standby.signal"), "", 0o600)?;
+        let log = copy.join("copy.log");
+        let control = |action: &str| Program::new("pg_ctl").arg(action).arg("--pgdata").arg(&copy);
+        let start = control("start").arg("--no-wait").arg("--log").arg(&log);
+        self.run(start, |_| false).await?;
+        let begun = Instant::now();
+        let target = pg_client::Target::socket(&copy, port, &config.superuser).with("dbname", TEMPLATE);
+        let (doing, sql) = ("check the recovery of the copy", "SELECT pg_is_in_recovery()");
+        loop {
+            if let Ok(session) = Session::open(&target, "the copy".to_owned(), STARTS_WITHIN).await
+                && let Ok(Some(in_recovery)) = session.text(doing, sql, STARTS_WITHIN).await
+                && in_recovery == "f"
+            {
+                break;
+            }
+            if begun.elapsed() > STARTS_WITHIN && !copy.join("postmaster.pid").exists() {
+                let text = os_account::read_log(&log, 0).unwrap_or_default();
+                let said = telling_lines(&redact::server_log(&text), 4).join(" | ");
+                return Err(PgError::StartFailed { said, log });
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        // By default, pg_ctl fails after 60 s, even while the shutdown checkpoint is making progress.
+        let stop = control("stop")
+            .arg("--wait")
+            .arg("--mode=fast")
+            .arg("--timeout=604800");
+        self.run(stop, |_| false).await?;
+        self.end_copying().await
+    }
+
+    /// Nobody needs the WAL any more that was kept for a copy.
+    ///
+    /// # Errors
+    /// When the server does not answer.
+    pub async fn end_copying(&self) -> Result<(), PgError> {
+        const DOING: &str = "drop the replication slot used for the copy";
+        let session = self.session(&[], STARTS_WITHIN).await?;
+        let sql = format!(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{}' AND NOT active",
+            slot()
+        );
+        session.execute(DOING, &sql, STARTS_WITHIN).await
+    }
+
+    /// A program that finds this server by its Unix socket.
+    fn reaching(&self, program: Program) -> Program {
+        let config = self.config();
+        program
+            .arg(format!("--host={}", config.socket_dir.display()))
+            .arg(format!("--port={}", config.port))
+            .arg(format!("--username={}", config.superuser))
+            .arg("--no-password")
+    }
+}

@@ -1,0 +1,6 @@
+//! Converting a data directory with `pg_upgrade`.
+
+pub(crate) mod converted_tablespaces;
+pub(crate) mod copy_at;
+pub(crate) mod extensions;
+pub(crate) mod pg_upgrade;

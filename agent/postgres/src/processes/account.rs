@@ -1,0 +1,114 @@
+//! The operating system's user that the server runs as.
+
+use crate::configuration::environment::Environment;
+use crate::{InstanceConfig, PgError};
+use nix::unistd::{Gid, Uid, User, getgrouplist};
+use std::ffi::CString;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Who owns the server's files and processes.
+#[derive(Clone, Debug)]
+pub struct Account {
+    pub name: String,
+    pub uid: Uid,
+    pub gid: Gid,
+    /// Not applied by [`Account::command`]: temporary servers must not get the archive's credentials.
+    pub environment: Environment,
+    groups: Vec<Gid>,
+    pub home: PathBuf,
+}
+
+impl Account {
+    /// The agent's own user unless the agent is root, because PostgreSQL refuses to run as root: then the configured
+    /// one, else `postgres`, else the owner of the data directory. Registers the user with [`os_account`].
+    pub fn resolve(config: &InstanceConfig) -> Result<Account, PgError> {
+        let wrong = |why: String| PgError::Setting {
+            name: "os_user".to_owned(),
+            why,
+        };
+        let own = Uid::effective();
+        let user = match &config.os_user {
+            Some(name) => lookup_name(name).ok_or_else(|| {
+                wrong(format!(
+                    "operating system user \"{name}\" does not exist; create it with useradd"
+                ))
+            })?,
+            None if !own.is_root() => lookup_uid(own).ok_or_else(|| {
+                wrong(format!(
+                    "the agent's user id {own} has no name in the user database"
+                ))
+            })?,
+            None => lookup_name("postgres")
+                .or_else(|| owner(&config.data_dir))
+                .ok_or_else(|| {
+                    wrong(
+                        "the agent runs as root and user \"postgres\" does not exist; specify the user \
+                         that runs PostgreSQL"
+                            .to_owned(),
+                    )
+                })?,
+        };
+        if user.uid.is_root() {
+            return Err(wrong(
+                "PostgreSQL cannot run as root; specify another user".to_owned(),
+            ));
+        }
+        if !own.is_root() && user.uid != own {
+            return Err(wrong(format!(
+                "the agent runs as user id {own} and cannot start a server as \"{}\"; run it as that user or as root",
+                user.name
+            )));
+        }
+        os_account::register(&user).map_err(|error| wrong(error.to_string()))?;
+        let c_name =
+            CString::new(user.name.as_str()).map_err(|_| wrong("the name contains a NUL byte".to_owned()))?;
+        let groups = getgrouplist(&c_name, user.gid).unwrap_or_else(|_| vec![user.gid]);
+        Ok(Account {
+            uid: user.uid,
+            gid: user.gid,
+            environment: Environment::read(config.environment_file.as_deref())?,
+            groups,
+            home: user.dir,
+            name: user.name,
+        })
+    }
+
+    /// [`os_account::command`] with this user's login variables.
+    pub fn command(&self, program: &Path, before: impl FnOnce(&mut Command)) -> Command {
+        os_account::command(program, |command| {
+            command
+                .env("HOME", &self.home)
+                .env("USER", &self.name)
+                .env("LOGNAME", &self.name);
+            before(command);
+        })
+    }
+
+    /// Whether this user may pass through (or, with `write`, also put files into) a folder with that owner and mode.
+    pub fn may_enter(&self, folder: &std::fs::Metadata, write: bool) -> bool {
+        let wanted = if write { 0o3 } else { 0o1 };
+        let mode = folder.mode();
+        let granted = if folder.uid() == self.uid.as_raw() {
+            mode >> 6
+        } else if self.groups.iter().any(|group| group.as_raw() == folder.gid()) {
+            mode >> 3
+        } else {
+            mode
+        };
+        granted & wanted == wanted
+    }
+}
+
+fn lookup_name(name: &str) -> Option<User> {
+    User::from_name(name).ok().flatten()
+}
+
+fn lookup_uid(uid: Uid) -> Option<User> {
+    User::from_uid(uid).ok().flatten()
+}
+
+fn owner(data_dir: &Path) -> Option<User> {
+    lookup_uid(Uid::from_raw(std::fs::metadata(data_dir).ok()?.uid()))
+}

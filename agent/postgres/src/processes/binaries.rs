@@ -1,0 +1,189 @@
+//! Finding the server's programs.
+
+use crate::PgError;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+/// The major versions whose control file and behaviour are known here.
+pub const SUPPORTED: std::ops::RangeInclusive<u32> = 13..=18;
+
+/// Where distributions put the server's programs: a folder per major version between the two parts.
+const PLACES: [(&str, &str); 3] = [
+    ("/usr/lib/postgresql", "bin"),
+    ("/usr/lib64/pgsql", "bin"),
+    ("/opt/pgsql", "bin"),
+];
+
+/// One installation of the server's programs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Binaries {
+    dir: PathBuf,
+    version_num: u32,
+}
+
+impl Binaries {
+    /// Takes `dir` if it is given, else the installation for the data directory's version, else the newest.
+    pub fn find(dir: Option<&Path>, data_dir: &Path) -> Result<Binaries, PgError> {
+        let wanted = data_version(data_dir);
+        let candidates = dir.map_or_else(candidates, |dir| vec![dir.to_owned()]);
+        let mut found: Vec<Binaries> = candidates
+            .iter()
+            .filter_map(|dir| Binaries::inspect(dir))
+            .collect();
+        found.retain(|binaries| SUPPORTED.contains(&binaries.major()));
+        found.sort_by_key(|binaries| binaries.version_num);
+        let matching = found
+            .iter()
+            .rfind(|binaries| wanted.is_none_or(|major| major == binaries.major()));
+        match (matching, found.last(), wanted) {
+            (Some(binaries), _, _) => Ok(binaries.clone()),
+            (None, Some(other), Some(data)) => Err(PgError::WrongVersion {
+                data_dir: data_dir.to_owned(),
+                data,
+                bin_dir: other.dir.clone(),
+                programs: other.major(),
+            }),
+            (None, _, _) => {
+                let looked: Vec<String> = candidates.iter().map(|dir| dir.display().to_string()).collect();
+                Err(PgError::NoBinaries {
+                    looked: looked.join(", "),
+                })
+            }
+        }
+    }
+
+    /// Asks the `postgres` in `dir` for its version; `None` where there is none that answers.
+    pub(crate) fn inspect(dir: &Path) -> Option<Binaries> {
+        let output = os_account::command(&dir.join("postgres"), |_| {})
+            .arg("--version")
+            .stdin(Stdio::null())
+            .output()
+            .ok()?;
+        let version_num = parse_version(&String::from_utf8_lossy(&output.stdout))?;
+        Some(Binaries {
+            dir: dir.to_owned(),
+            version_num,
+        })
+    }
+
+    /// The path of one of the programs.
+    pub fn program(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// `server_version_num`, such as 150018.
+    pub fn version_num(&self) -> u32 {
+        self.version_num
+    }
+
+    /// The major version, such as 15.
+    pub fn major(&self) -> u32 {
+        self.version_num / 10_000
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+}
+
+/// The folder with the programs of a major version: `dir` where it is given, else the newest that is installed.
+///
+/// # Errors
+/// There are none, or `dir` has another version.
+pub fn find_programs(dir: Option<&Path>, major: u32) -> Result<PathBuf, PgError> {
+    let looked = dir.map_or_else(candidates, |dir| vec![dir.to_owned()]);
+    let found = looked.iter().filter_map(|dir| Binaries::inspect(dir));
+    let newest = found
+        .filter(|found| found.major() == major)
+        .max_by_key(|found| found.version_num);
+    newest.map(|found| found.dir).ok_or_else(|| {
+        let looked: Vec<String> = looked.iter().map(|dir| dir.display().to_string()).collect();
+        PgError::NoBinaries {
+            looked: format!("{} for version {major}", looked.join(", ")),
+        }
+    })
+}
+
+/// The major version that made a data directory, if it says so.
+pub(crate) fn data_version(data_dir: &Path) -> Option<u32> {
+    os_account::managed::read_to_string(data_dir.join("PG_VERSION"))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
+}
+
+fn candidates() -> Vec<PathBuf> {
+    let mut dirs = Vec::new();
+    for (root, leaf) in PLACES {
+        let versions = std::fs::read_dir(root).into_iter().flatten().flatten();
+        dirs.extend(versions.map(|version| version.path().join(leaf)));
+    }
+    let usr = std::fs::read_dir("/usr").into_iter().flatten().flatten();
+    let packaged = usr.filter(|entry| entry.file_name().to_string_lossy().starts_with("pgsql-"));
+    dirs.extend(packaged.map(|entry| entry.path().join("bin")));
+    dirs.push(PathBuf::from("/usr/local/pgsql/bin"));
+    if let Some(path) = std::env::var_os("PATH") {
+        dirs.extend(std::env::split_paths(&path).filter_map(|dir| behind_links(&dir)));
+    }
+    dirs.retain(|dir| dir.join("postgres").is_file());
+    dirs.sort();
+    dirs.dedup();
+    dirs
+}
+
+/// Where the `postgres` in `dir` really lies: people link the one or other program into `/usr/local/bin`, and the rest is not there.
+fn behind_links(dir: &Path) -> Option<PathBuf> {
+    let program = dir.join("postgres").canonicalize().ok()?;
+    program.parent().map(Path::to_owned)
+}
+
+/// Reads `postgres (PostgreSQL) 15.18 (Debian 15.18-1)`; pre-releases such as `19rc1` count as minor 0.
+fn parse_version(said: &str) -> Option<u32> {
+    let number = said
+        .strip_prefix("postgres (PostgreSQL) ")?
+        .split_whitespace()
+        .next()?;
+    let digits = |text: &str| -> Option<u32> {
+        let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+        text[..end].parse().ok()
+    };
+    let (major, minor) = number.split_once('.').unwrap_or((number, "0"));
+    Some(digits(major)? * 10_000 + digits(minor)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_what_the_server_says_of_its_version() {
+        assert_eq!(
+            parse_version("postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"),
+            Some(150_018)
+        );
+        assert_eq!(parse_version("postgres (PostgreSQL) 18.6\n"), Some(180_006));
+        assert_eq!(parse_version("postgres (PostgreSQL) 19rc1\n"), Some(190_000));
+        assert_eq!(parse_version("bash: postgres: not found"), None);
+    }
+
+    #[test]
+    fn a_link_to_the_server_leads_to_all_of_its_programs() {
+        let [programs, links] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let real = programs.path().canonicalize().expect("it is there");
+        std::fs::write(real.join("postgres"), "").expect("writable");
+        std::os::unix::fs::symlink(real.join("postgres"), links.path().join("postgres")).expect("a link");
+        assert_eq!(behind_links(links.path()), Some(real));
+        assert_eq!(behind_links(Path::new("/nowhere")), None);
+    }
+
+    #[test]
+    fn names_the_folders_it_looked_into() {
+        let empty = tempfile::tempdir().expect("a folder");
+        let error = Binaries::find(Some(empty.path()), Path::new("/nowhere")).expect_err("no programs");
+        assert!(
+            error.to_string().contains(&empty.path().display().to_string()),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,15 @@
+//! Binaries and processes: running them, identifying them, and killing them.
+
+pub(crate) mod account;
+pub(crate) mod binaries;
+pub(crate) mod binary_updates;
+pub(crate) mod cgroup;
+pub(crate) mod identity;
+pub(crate) mod kill;
+pub(crate) mod pidfd;
+pub(crate) mod postmaster;
+pub(crate) mod proc_table;
+pub(crate) mod program;
+pub(crate) mod program_progress;
+pub(crate) mod target;
+pub(crate) mod write_progress;

@@ -1,0 +1,415 @@
+//! The postmaster as a process: starting it apart from the agent, finding it again, learning of its death.
+
+use crate::processes::proc_table::{FolderId, Process, find_postmaster, is_postmaster};
+use crate::processes::target::KillTarget;
+use crate::{Instance, PgError, ServerConf, processes::pidfd};
+use agent_core::pg::telling_lines;
+use agent_core::redact;
+use nix::sys::signal::Signal;
+use nix::sys::wait::WaitStatus;
+use std::ffi::CStr;
+use std::fs::OpenOptions;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// How many of the last bytes of the log to show when a server has died.
+const TAIL: usize = 64 << 10;
+const TAIL_LINES: usize = 5;
+/// How long the disk may take to note which server was found, before the agent goes on without.
+const NOTED_WITHIN: Duration = Duration::from_secs(1);
+/// A start has lasted when the server has run for so long.
+const LASTS_AFTER: Duration = Duration::from_secs(30);
+
+/// The postmaster that is known to run, if any.
+pub struct ServerProcess {
+    target: Arc<KillTarget>,
+    sender: watch::Sender<Option<i32>>,
+    current: Mutex<Option<Arc<Postmaster>>>,
+    last_end: Mutex<Option<String>>,
+    /// How often a server ended soon after its start, without anybody having told or made it to.
+    crashes: AtomicU64,
+}
+
+/// A postmaster that cannot be mistaken for another process.
+pub struct Postmaster {
+    pub pid: i32,
+    fd: OwnedFd,
+    /// It was told to end.
+    stopping: AtomicBool,
+    /// When we started it; `None` if it was found running.
+    started: Option<Instant>,
+}
+
+impl Postmaster {
+    pub fn signal(&self, signal: Signal) -> Result<(), PgError> {
+        pidfd::signal(&self.fd, signal).map_err(|source| PgError::Process {
+            action: format!("send {signal} to the server"),
+            source,
+        })
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::SeqCst)
+    }
+
+    pub fn set_stopping(&self) {
+        self.stopping.store(true, Ordering::SeqCst);
+    }
+}
+
+impl ServerProcess {
+    pub(crate) fn new(target: Arc<KillTarget>) -> ServerProcess {
+        let (sender, _) = watch::channel(None);
+        ServerProcess {
+            target,
+            sender,
+            current: Mutex::default(),
+            last_end: Mutex::default(),
+            crashes: AtomicU64::new(0),
+        }
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Option<i32>> {
+        self.sender.subscribe()
+    }
+
+    pub fn current(&self) -> Option<Arc<Postmaster>> {
+        self.current
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    pub fn pid(&self) -> Option<i32> {
+        self.current().map(|postmaster| postmaster.pid)
+    }
+
+    /// How the last server ended, if nobody had told it to.
+    pub fn last_end(&self) -> Option<String> {
+        self.last_end
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// How often a server ended soon after its start, without anybody having told or made it to.
+    pub fn crashes(&self) -> u64 {
+        self.crashes.load(Ordering::SeqCst)
+    }
+
+    /// Takes `pid` under watch if it still is the process that `holds` says; false if it is gone or another one.
+    fn take(
+        self: &Arc<Self>,
+        pid: i32,
+        started: Option<Instant>,
+        holds: impl FnOnce() -> bool,
+    ) -> std::io::Result<bool> {
+        let fd = match pidfd::open(pid) {
+            Ok(fd) => fd,
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(false),
+            Err(error) => return Err(error),
+        };
+        // Checked after the descriptor was opened: from here on no other process can take its place unnoticed.
+        if !holds() {
+            return Ok(false);
+        }
+        let ended = pidfd::watch(fd.try_clone()?)?;
+        let postmaster = Arc::new(Postmaster {
+            pid,
+            fd,
+            stopping: AtomicBool::new(false),
+            started,
+        });
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&postmaster));
+        *self.last_end.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.target.set_postmaster(Some(pid));
+        self.sender.send_replace(Some(pid));
+        let process = Arc::clone(self);
+        tokio::spawn(async move {
+            if ended.readable().await.is_ok() {
+                process.ended(&postmaster);
+            }
+        });
+        Ok(true)
+    }
+
+    fn ended(&self, postmaster: &Postmaster) {
+        let status = pidfd::reap(&postmaster.fd);
+        if !postmaster.is_stopping() {
+            let how = match status {
+                Some(WaitStatus::Exited(_, code)) => {
+                    format!("the server exited unexpectedly with exit status {code}")
+                }
+                Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was terminated by {signal}"),
+                _ => "the server exited unexpectedly".to_owned(),
+            };
+            *self.last_end.lock().unwrap_or_else(PoisonError::into_inner) = Some(how);
+            let lasted = postmaster
+                .started
+                .is_none_or(|started| started.elapsed() > LASTS_AFTER);
+            if !lasted && !self.target.has_struck(postmaster.pid) {
+                self.crashes.fetch_add(1, Ordering::SeqCst);
+            }
+        }
+        self.target.set_postmaster(None);
+        self.target
+            .groups()
+            .iter()
+            .for_each(crate::processes::cgroup::Cgroup::dissolve);
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.sender.send_replace(None);
+    }
+}
+
+impl Instance {
+    /// Finds the running postmaster of *this* data directory and takes it under watch: one that an earlier agent or
+    /// an operator has started. Neither a zombie, nor a server of another data directory, nor whatever now has the
+    /// process id in a stale `postmaster.pid` is taken for it.
+    pub async fn adopt(&self) -> Option<i32> {
+        if let Some(pid) = self.process().pid() {
+            return Some(pid);
+        }
+        let folder = self.target().refresh_folder()?;
+        if self.served_by_another().is_some() {
+            return None;
+        }
+        let named = pid_file(&self.config().data_dir.join("postmaster.pid"))
+            .and_then(|file| Process::read(file.pid))
+            .filter(|process| is_postmaster(process, folder));
+        let process = named.or_else(|| find_postmaster(folder))?;
+        let taken = self.process().take(process.pid, None, || {
+            process.still_alive() && process.serves(folder)
+        });
+        match taken {
+            Ok(true) => {
+                if let Err(error) = self.prepare_socket_dir() {
+                    tracing::warn!(%error, "the running server will not be able to remove its socket files at exit");
+                }
+                self.keep_noting(process.pid).await;
+                Some(process.pid)
+            }
+            Ok(false) => None,
+            Err(error) => {
+                tracing::error!(pid = process.pid, %error, "could not monitor the running server; its exit will not be detected");
+                None
+            }
+        }
+    }
+
+    /// Has later agents look for this server, too.
+    pub(crate) async fn note_identity(&self, pid: i32, alone: bool, within: Duration) -> std::io::Result<()> {
+        let target = Arc::clone(self.target());
+        let noting = tokio::task::spawn_blocking(move || match Process::read(pid) {
+            Some(process) => target.note_server(&process, alone),
+            // It has ended already.
+            None => Ok(()),
+        });
+        match tokio::time::timeout(within, noting).await {
+            Ok(noted) => noted.map_err(std::io::Error::other)?,
+            Err(_) => Err(std::io::ErrorKind::TimedOut.into()),
+        }
+    }
+
+    /// The same for one that was found running: it is not ended because a disk is full.
+    async fn keep_noting(&self, pid: i32) {
+        let Err(error) = self.note_identity(pid, false, NOTED_WITHIN).await else {
+            return;
+        };
+        tracing::error!(
+            pid, %error,
+            "could not record the running server in the agent's state_dir, retrying; free disk space there"
+        );
+        let instance = self.clone();
+        tokio::spawn(async move {
+            while instance.process().pid() == Some(pid)
+                && instance.note_identity(pid, false, NOTED_WITHIN).await.is_err()
+            {
+                tokio::time::sleep(NOTED_WITHIN).await;
+            }
+        });
+    }
+
+    /// Starts the server program, apart from the agent: a session and a control group of its own, so that neither the
+    /// agent's end nor a signal to its group reaches it.
+    #[allow(unsafe_code)]
+    pub(crate) fn spawn_server(&self, conf: &ServerConf) -> Result<i32, PgError> {
+        let log = self.startup_log()?;
+        self.memory().note_logs(self.logs());
+        let clone = || log.try_clone().map_err(PgError::file("open", &self.log_path()));
+        let data_dir = &self.config().data_dir;
+        let entrance = self
+            .target()
+            .cgroup()
+            .and_then(crate::processes::cgroup::Cgroup::entrance);
+        let detach = |command: &mut Command| {
+            // SAFETY: between fork and exec this makes system calls on descriptors and constants, and allocates nothing.
+            unsafe {
+                command.pre_exec(move || {
+                    nix::unistd::setsid()?;
+                    if let Some(entrance) = &entrance {
+                        // Not being in the group is survivable: the walk over the process table finds it too.
+                        libc::write(entrance.as_raw_fd(), c"0".as_ptr().cast(), 1);
+                    }
+                    set_oom_score(c"0");
+                    Ok(())
+                });
+            }
+        };
+        let mut command = self
+            .account()
+            .command(&self.binaries().program("postgres"), detach);
+        command.envs(self.account().environment.variables());
+        command.arg("-D").arg(data_dir).arg("-c");
+        command.arg(format!(
+            "config_file={}",
+            data_dir.join("postgresql.conf").display()
+        ));
+        for (name, value) in conf.recovery.iter().flat_map(|recovery| &recovery.settings) {
+            command.arg("-c").arg(format!("{name}={value}"));
+        }
+        command.stdin(Stdio::null()).stdout(clone()?).stderr(clone()?);
+        let child = command.spawn().map_err(|source| PgError::Process {
+            action: "start postgres".to_owned(),
+            source,
+        })?;
+        let pid = child.id().cast_signed();
+        let upstream = conf
+            .upstream
+            .as_ref()
+            .map(|to| format!("{}:{}", to.host, to.port));
+        tracing::info!(pid, upstream = upstream.as_deref(), "started PostgreSQL");
+        // It is our child and not reaped yet, so the id cannot belong to anybody else.
+        self.process()
+            .take(pid, Some(Instant::now()), || true)
+            .map_err(|source| PgError::Process {
+                action: "monitor the server process".to_owned(),
+                source,
+            })?;
+        Ok(pid)
+    }
+
+    /// Removes lock files that a crash left behind where they would stop the next start: PostgreSQL takes any living
+    /// process with the recorded id for a server. Call only when no process serves this data directory.
+    pub(crate) fn remove_stale_locks(&self) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        let socket = self
+            .config()
+            .socket_dir
+            .join(format!(".s.PGSQL.{}.lock", self.config().port));
+        for path in [data_dir.join("postmaster.pid"), socket] {
+            let Some(file) = pid_file(&path) else { continue };
+            // A dead process does not stop PostgreSQL, and its file tells it which shared memory to look for.
+            let in_the_way = Process::read(file.pid).is_some();
+            if in_the_way && file.data_dir.as_deref().and_then(FolderId::of) == FolderId::of(data_dir) {
+                tracing::info!(path = %path.display(), pid = file.pid, "removed a stale lock file");
+                crate::data_directory::durable_file::remove(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The file that the server writes to until its own log collector takes over.
+    pub(crate) fn log_path(&self) -> PathBuf {
+        self.config().beside(".log").join("startup.log")
+    }
+
+    fn startup_log(&self) -> Result<std::fs::File, PgError> {
+        crate::data_directory::durable_file::ensure_dir(&self.config().beside(".log"), 0o750)?;
+        let path = self.log_path();
+        // The one before is kept as well: it may tell why this start became necessary.
+        match os_account::managed::rename(&path, path.with_extension("log.1")) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(PgError::file("rename", &path)(error));
+            }
+            _ => {}
+        }
+        let mut options = OpenOptions::new();
+        options.create_new(true).append(true).mode(0o640);
+        os_account::managed::open(&path, &options, 0).map_err(PgError::file("create", &path))
+    }
+
+    /// The server's logs, with their sizes, the newest first.
+    fn logs(&self) -> Vec<(PathBuf, u64)> {
+        let entries = std::fs::read_dir(self.config().beside(".log"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut logs: Vec<_> = entries
+            .filter_map(|entry| {
+                let metadata = entry.metadata().ok().filter(std::fs::Metadata::is_file)?;
+                Some((metadata.modified().ok()?, entry.path(), metadata.len()))
+            })
+            .collect();
+        logs.sort();
+        logs.into_iter()
+            .rev()
+            .map(|(_, path, length)| (path, length))
+            .collect()
+    }
+
+    /// What the server that was started last has logged.
+    pub(crate) fn log_of_last_start(&self) -> String {
+        let before = self.memory().logs_before();
+        let mut text = String::new();
+        for (path, _) in self.logs() {
+            let from = before
+                .iter()
+                .find(|(known, _)| *known == path)
+                .map_or(0, |(_, length)| *length);
+            text.push_str(&os_account::read_log(&path, from).unwrap_or_default());
+        }
+        text
+    }
+
+    /// The last lines that the server has logged, with the file they are in.
+    pub(crate) fn log_tail(&self) -> (String, PathBuf) {
+        let newest = self.logs().into_iter().find(|(_, length)| *length > 0);
+        let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
+        let bytes = os_account::read_log(&path, 0).unwrap_or_default().into_bytes();
+        let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL)..]).into_owned();
+        (
+            telling_lines(&redact::server_log(&tail), TAIL_LINES).join(" | "),
+            path,
+        )
+    }
+}
+
+/// What a lock file of PostgreSQL's says: whose it is, and for which data directory.
+pub(crate) struct PidFile {
+    pub pid: i32,
+    data_dir: Option<PathBuf>,
+}
+
+pub(crate) fn pid_file(path: &Path) -> Option<PidFile> {
+    let content = os_account::managed::read_to_string(path).ok()?;
+    let mut lines = content.lines();
+    let pid = lines.next()?.trim().parse().ok()?;
+    Some(PidFile {
+        pid,
+        data_dir: lines.next().map(PathBuf::from),
+    })
+}
+
+/// The agent protects itself from the kernel's out-of-memory killer; what it starts must not inherit that. With `1000` it is the first
+/// to go. Fit for after a fork.
+#[allow(unsafe_code)]
+pub(crate) fn set_oom_score(score: &'static CStr) {
+    // SAFETY: constant strings, and a descriptor that is closed again; no allocation, so fit for after a fork.
+    unsafe {
+        let fd = libc::open(
+            c"/proc/self/oom_score_adj".as_ptr(),
+            libc::O_WRONLY | libc::O_CLOEXEC,
+        );
+        if fd >= 0 {
+            libc::write(fd, score.as_ptr().cast(), score.count_bytes());
+            libc::close(fd);
+        }
+    }
+}

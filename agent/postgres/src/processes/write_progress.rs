@@ -1,0 +1,139 @@
+//! Tells slow work from stalled work, for checkpoints, replay and shutdown, whose duration grows with the database.
+
+use crate::processes::proc_table::Process;
+use crate::{Instance, PgError};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+/// Less than a page is a log line or a wakeup, not work.
+const PAGE: u64 = 8_192;
+
+#[derive(Debug, Clone, Default)]
+struct Sample {
+    written: Option<u64>,
+    sleeps: Option<u64>,
+    waits_for_io: bool,
+    /// The WAL segment that is being replayed or archived.
+    segment: String,
+}
+
+impl Sample {
+    fn of(process: &Process) -> Sample {
+        let title = process.title();
+        let segment = title
+            .rsplit(' ')
+            .find(|word| word.len() == 24 && word.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        Sample {
+            written: process.counter("io", "wchar"),
+            sleeps: process.counter("status", "voluntary_ctxt_switches"),
+            waits_for_io: process.waits_for_io(),
+            segment: segment.unwrap_or_default().to_owned(),
+        }
+    }
+
+    fn advanced_since(&self, before: &Sample) -> bool {
+        let woke = self.sleeps > before.sleeps;
+        let wrote = match before.written.zip(self.written) {
+            Some((before, now)) => now >= before + PAGE,
+            // A kernel without I/O accounting.
+            None => woke,
+        };
+        // A long fsync writes nothing, but wakes up as its pages complete.
+        wrote || (self.waits_for_io && woke) || self.segment > before.segment
+    }
+}
+
+/// Watches some of the server's auxiliary processes.
+pub(crate) struct WriteProgress {
+    roles: &'static [&'static str],
+    samples: BTreeMap<i32, Sample>,
+    sampled: Instant,
+    advanced: Instant,
+}
+
+impl WriteProgress {
+    /// Watches the processes whose titles begin with one of `roles`.
+    pub(crate) fn of(roles: &'static [&'static str]) -> WriteProgress {
+        let now = Instant::now();
+        WriteProgress {
+            roles,
+            samples: BTreeMap::new(),
+            sampled: now,
+            advanced: now,
+        }
+    }
+
+    /// Records progress that was seen in another way.
+    pub(crate) fn advance(&mut self) {
+        self.advanced = Instant::now();
+    }
+
+    /// The time since the last progress.
+    pub(crate) fn stalled_for(&mut self, instance: &Instance) -> Duration {
+        if self.sampled.elapsed() >= SAMPLE_EVERY {
+            let roles = self.roles;
+            for process in instance.children().iter().filter(|child| child.is_one_of(roles)) {
+                let mut sample = Sample::of(process);
+                if let Some(before) = self.samples.remove(&process.pid) {
+                    if sample.advanced_since(&before) {
+                        self.advance();
+                    }
+                    // A standby that waits for WAL tries the same segments again and again.
+                    sample.segment = sample.segment.max(before.segment);
+                }
+                self.samples.insert(process.pid, sample);
+            }
+            self.sampled = Instant::now();
+        }
+        self.advanced.elapsed()
+    }
+}
+
+impl Instance {
+    /// Awaits `work` for as long as the checkpointer or the startup process makes progress.
+    ///
+    /// # Errors
+    /// Those of `work`, and [`PgError::Deadline`] after `stall` without progress.
+    pub async fn while_writing<T>(
+        &self,
+        doing: &'static str,
+        stall: Duration,
+        work: impl Future<Output = Result<T, PgError>>,
+    ) -> Result<T, PgError> {
+        let stalled = async {
+            let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
+            while progress.stalled_for(self) < stall {
+                tokio::time::sleep(SAMPLE_EVERY).await;
+            }
+        };
+        tokio::select! {
+            result = work => result,
+            () = stalled => Err(PgError::Deadline {
+                doing,
+                after: stall,
+                why: "the server made no progress; check its log and its disk".to_owned(),
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_and_completing_io_are_progress_but_polling_and_a_hung_disk_are_not() {
+        let sample = |written, sleeps, waits_for_io| Sample {
+            written: Some(written),
+            sleeps: Some(sleeps),
+            waits_for_io,
+            ..Sample::default()
+        };
+        let before = sample(0, 1, false);
+        assert!(sample(PAGE, 1, false).advanced_since(&before));
+        assert!(sample(0, 2, true).advanced_since(&before));
+        assert!(!sample(100, 50, false).advanced_since(&before));
+        assert!(!sample(0, 1, true).advanced_since(&before));
+    }
+}

@@ -1,0 +1,352 @@
+//! Copies of the primary's logical slots: whoever reads changes goes on where he was, whichever node is promoted.
+//!
+//! PostgreSQL reads its slots when it starts, and only then. So a standby gets the file of the primary's slot before its next start, and
+//! the copy is moved on from then on, behind its reader. A server with such a copy tells its primary which rows of the
+//! catalogs it needs (`hot_standby_feedback`), or they would be gone when the copy is read from.
+//!
+//! From version 17 on PostgreSQL keeps copies by itself, of slots with `failover` where `sync_replication_slots` is on; but it forgets those
+//! that nobody has read from since, and a former primary's own slots are in its way.
+
+mod plan;
+mod state_file;
+
+use crate::configuration::conf_text::sql_literal;
+use crate::configuration::owned_settings::KEEPS_LOGICAL_SLOTS;
+use crate::sql::session::Session;
+use crate::{Instance, PgError, data_directory::durable_file, wal::wal_files};
+use agent_core::pg::Lsn;
+use agent_core::view::{MissingSlots, Upstream};
+use plan::{Slot, plan};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+pub(crate) use state_file::{any_logical, is_copy, slot_names};
+
+const DOING: &str = "synchronize the logical replication slots";
+const WITHIN: Duration = Duration::from_secs(5);
+/// How often the primary is asked for its slots.
+const EVERY: Duration = Duration::from_secs(4);
+/// How long a slot must have been there before a standby starts again for it.
+const LASTS: Duration = Duration::from_secs(8);
+/// A copy that did not last is not tried again for so long: each try costs the standby a restart.
+const AGAIN: Duration = Duration::from_secs(3_600);
+/// From this version on a standby can have logical slots of its own.
+const DECODES_ON_STANDBYS: u32 = 16;
+/// To move a copy on the server reads the WAL between.
+const ADVANCES_WITHIN: Duration = Duration::from_secs(300);
+
+/// Notes that a slot is a copy of the primary's, and goes with that one.
+pub(crate) fn mark_as_copy(data_dir: &Path, name: &str) -> Result<(), PgError> {
+    let mark = state_file::folder(data_dir).join(name).join(state_file::MARK);
+    durable_file::replace(&mark, "", 0o600).map(drop)
+}
+
+#[derive(Default)]
+pub(crate) struct Copies(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    asked: Option<Instant>,
+    /// The primary that was asked, and what it has had since.
+    known: (Option<Upstream>, BTreeSet<String>),
+    /// Since when a slot of the primary's has had no copy here.
+    missing: BTreeMap<String, Instant>,
+    /// Files of slots for the next start.
+    staged: BTreeMap<String, Vec<u8>>,
+    /// When the server was last started for a copy of that name.
+    placed: BTreeMap<String, Instant>,
+}
+
+impl Copies {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What was taken from the primary means nothing once the server follows it no more.
+    pub(crate) fn forget(&self) {
+        let mut inner = self.lock();
+        let placed = std::mem::take(&mut inner.placed);
+        *inner = Inner {
+            placed,
+            ..Inner::default()
+        };
+    }
+
+    pub(crate) fn missing(&self) -> MissingSlots {
+        let inner = self.lock();
+        MissingSlots {
+            names: inner.missing.keys().cloned().collect(),
+            at_start: !inner.staged.is_empty(),
+        }
+    }
+}
+
+/// What the standby's settings say about slots.
+struct Terms {
+    /// Its server keeps copies by itself.
+    by_server: bool,
+    /// More make it refuse its next start.
+    most: usize,
+}
+
+impl Instance {
+    /// On a standby of `primary`: moves the copies of its logical slots on, and gets ready those that are missing.
+    ///
+    /// # Errors
+    /// When a server does not answer or refuses.
+    pub async fn keep_logical_slots(&self, primary: &Upstream) -> Result<(), PgError> {
+        {
+            let mut inner = self.copies().lock();
+            if inner.asked.is_some_and(|asked| asked.elapsed() < EVERY) {
+                return Ok(());
+            }
+            inner.asked = Some(Instant::now());
+        }
+        let session = self.session(&[], WITHIN).await?;
+        let Some(terms) = terms(&session).await? else {
+            self.copies().forget();
+            return Ok(());
+        };
+        let source = self.open_source(primary).await?;
+        let own = self.logical_slots(&session).await?;
+        let theirs = self.logical_slots(&source).await?;
+        let found = {
+            let mut inner = self.copies().lock();
+            if inner.known.0.as_ref() != Some(primary) {
+                inner.known = (Some(primary.clone()), BTreeSet::new());
+            }
+            inner.known.1.extend(theirs.iter().map(|slot| slot.name.clone()));
+            // The retry delay applies to a slot, not to a later one with the same name.
+            inner
+                .placed
+                .retain(|name, _| theirs.iter().any(|slot| slot.name == *name));
+            // The primary may have dropped its slot while this node was away. A copy that stayed would hold vacuum up for ever.
+            let data_dir = &self.config().data_dir;
+            let copies = own.iter().filter(|slot| {
+                self.major() < DECODES_ON_STANDBYS || state_file::is_copy(data_dir, &slot.name)
+            });
+            inner.known.1.extend(copies.map(|slot| slot.name.clone()));
+            let found = plan(&own, &theirs, terms.by_server, &inner.known.1);
+            let missing = found.missing.iter().map(|slot| slot.name.clone());
+            let since = |name: String| {
+                let since = inner.missing.get(&name).copied();
+                (name, since.unwrap_or_else(Instant::now))
+            };
+            inner.missing = missing.map(since).collect();
+            found
+        };
+        for name in &found.remove {
+            tracing::info!(
+                slot = name,
+                "the logical replication slot was dropped or re-created on the primary"
+            );
+            let drop = format!("SELECT pg_drop_replication_slot({})", sql_literal(name));
+            session.execute(DOING, &drop, WITHIN).await?;
+        }
+        let room = terms.most.saturating_sub(own.len());
+        self.stage(&source, &found.missing, terms.by_server, room).await?;
+        for slot in &found.advance {
+            self.advance(slot).await?;
+        }
+        Ok(())
+    }
+
+    /// Before a promotion: drops the copies of slots that are not in `names`, which the primary had `age` ago. The periodic
+    /// comparison may not have noticed yet that they were dropped, and on a primary they would retain WAL forever.
+    ///
+    /// # Errors
+    /// When the server does not answer or refuses.
+    pub async fn drop_slot_copies_except(&self, names: &[String], age: Duration) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        // Older versions have no logical slots of their own on a standby.
+        let all_are_copies = self.major() < DECODES_ON_STANDBYS;
+        // A copy that was made after the list may be of a newer slot.
+        let is_newer = |name: &String| {
+            self.copies()
+                .lock()
+                .placed
+                .get(name)
+                .is_some_and(|at| at.elapsed() <= age)
+        };
+        let deleted: Vec<String> = slot_names(data_dir)
+            .iter()
+            .flatten()
+            .filter(|name| !name.starts_with(crate::SLOT_PREFIX) && !names.contains(name) && !is_newer(name))
+            .filter(|name| all_are_copies || is_copy(data_dir, name))
+            .map(|name| sql_literal(name))
+            .collect();
+        if deleted.is_empty() {
+            return Ok(());
+        }
+        let sql = format!(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+             WHERE slot_type = 'logical' AND NOT active AND slot_name IN ({})",
+            deleted.join(", ")
+        );
+        self.control_rows(DOING, &sql, WITHIN).await.map(drop)
+    }
+
+    async fn logical_slots(&self, session: &Session) -> Result<Vec<Slot>, PgError> {
+        let kept = match self.major() >= KEEPS_LOGICAL_SLOTS {
+            true => "failover, synced",
+            false => "false, false",
+        };
+        let sql = format!(
+            "SELECT slot_name, database, restart_lsn, confirmed_flush_lsn, active, temporary, \
+             coalesce(wal_status = 'lost', false), {kept} FROM pg_replication_slots \
+             WHERE slot_type = 'logical' AND confirmed_flush_lsn IS NOT NULL"
+        );
+        let rows = session.rows(DOING, &sql, WITHIN).await?;
+        Ok(rows.into_iter().filter_map(slot_of).collect())
+    }
+
+    /// Takes the files of those that have lasted, if their WAL is here.
+    async fn stage(
+        &self,
+        source: &Session,
+        missing: &[Slot],
+        by_server: bool,
+        room: usize,
+    ) -> Result<(), PgError> {
+        let lasting = {
+            let inner = self.copies().lock();
+            let lasts = |slot: &&Slot| {
+                let since = inner.missing.get(&slot.name);
+                // The server keeps a copy as soon as the reader comes past where it began.
+                let read = by_server && slot.failover && slot.active;
+                let placed = inner.placed.get(&slot.name);
+                !read
+                    && since.is_some_and(|since| since.elapsed() >= LASTS)
+                    && placed.is_none_or(|placed| placed.elapsed() >= AGAIN)
+            };
+            missing.iter().filter(lasts).cloned().collect::<Vec<_>>()
+        };
+        let here = self.oldest_wal()?;
+        let mut staged = BTreeMap::new();
+        for slot in lasting {
+            if here.is_none_or(|oldest| slot.restart < oldest) {
+                tracing::debug!(
+                    slot = slot.name,
+                    "cannot copy the logical replication slot until its consumer advances: this standby \
+                     lacks the required WAL"
+                );
+                continue;
+            }
+            if staged.len() >= room {
+                tracing::warn!(
+                    slot = slot.name,
+                    "cannot copy the logical replication slot to this standby: all slots are in use; \
+                     increase max_replication_slots"
+                );
+                continue;
+            }
+            let path = sql_literal(&format!("pg_replslot/{}/state", slot.name));
+            let sql = format!("SELECT encode(pg_read_binary_file({path}, 0, 65536, false), 'hex')");
+            let text = source.text(DOING, &sql, WITHIN).await?.unwrap_or_default();
+            let file = from_hex(&text);
+            let file = match by_server && slot.failover {
+                true => file.and_then(state_file::synced),
+                false => file,
+            };
+            match file {
+                Some(file) => drop(staged.insert(slot.name, file)),
+                None => tracing::warn!(
+                    slot = slot.name,
+                    "the state file of the logical replication slot has an unexpected format"
+                ),
+            }
+        }
+        self.copies().lock().staged = staged;
+        Ok(())
+    }
+
+    /// Where the WAL in this data directory begins; `None` where there is none.
+    fn oldest_wal(&self) -> Result<Option<Lsn>, PgError> {
+        let segment_size = self.existing_control()?.segment_size;
+        let folder = wal_files::folder(&self.config().data_dir);
+        let files = std::fs::read_dir(&folder).map_err(PgError::file("read", &folder))?;
+        let begins = files.flatten().filter_map(|file| {
+            let name = file.file_name();
+            Some(wal_files::parse_segment_name(name.to_str()?, segment_size)?.1)
+        });
+        Ok(begins.min())
+    }
+
+    /// Moves a copy to where the reader of the primary's slot is.
+    async fn advance(&self, slot: &Slot) -> Result<(), PgError> {
+        // Up to version 15 from its own database alone.
+        let session = self.session_in(&slot.database, WITHIN).await?;
+        let sql = format!(
+            "SELECT pg_replication_slot_advance({}, least('{}', pg_last_wal_replay_lsn()))",
+            sql_literal(&slot.name),
+            slot.confirmed
+        );
+        session.execute(DOING, &sql, ADVANCES_WITHIN).await
+    }
+
+    /// Before a start: puts the copies where the server finds them.
+    pub(crate) fn place_logical_slots(&self) -> Result<(), PgError> {
+        let staged = std::mem::take(&mut self.copies().lock().staged);
+        let folder = state_file::folder(&self.config().data_dir);
+        for (name, file) in staged {
+            let slot = folder.join(&name);
+            if !slot.exists() {
+                // Another server supplied the name, so root must not create the directory.
+                os_account::scope(|| os_account::managed::create_dir(&slot, 0o700))
+                    .map_err(PgError::file("create", &slot))?;
+                durable_file::sync_parent(&slot)?;
+            }
+            mark_as_copy(&self.config().data_dir, &name)?;
+            durable_file::replace(&slot.join("state"), file, 0o600)?;
+            tracing::info!(
+                slot = name,
+                "starting the server with a copy of the primary's logical replication slot"
+            );
+            let mut inner = self.copies().lock();
+            inner.missing.remove(&name);
+            inner.placed.insert(name, Instant::now());
+        }
+        Ok(())
+    }
+}
+
+/// `None` where there are no logical slots, and on a primary.
+async fn terms(session: &Session) -> Result<Option<Terms>, PgError> {
+    let sql = "SELECT current_setting('max_replication_slots'), coalesce(current_setting('sync_replication_slots', true), 'off') \
+               WHERE current_setting('wal_level') = 'logical' AND pg_is_in_recovery()";
+    let rows = session.rows(DOING, sql, WITHIN).await?;
+    Ok(rows.first().map(|row| {
+        let column = |at: usize| row.get(at).and_then(Option::as_deref).unwrap_or_default();
+        Terms {
+            most: column(0).parse().unwrap_or_default(),
+            by_server: column(1) == "on",
+        }
+    }))
+}
+
+fn slot_of(row: Vec<Option<String>>) -> Option<Slot> {
+    let text = |at: usize| row.get(at)?.clone();
+    let lsn = |at: usize| text(at)?.parse::<Lsn>().ok();
+    let is = |at: usize| text(at).as_deref() == Some("t");
+    Some(Slot {
+        name: text(0)?,
+        database: text(1)?,
+        // Of one that is lost it is not known.
+        restart: lsn(2).unwrap_or_default(),
+        confirmed: lsn(3)?,
+        active: is(4),
+        temporary: is(5),
+        lost: is(6),
+        failover: is(7),
+        synced: is(8),
+    })
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digits = text.as_bytes().chunks(2);
+    digits
+        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
+        .collect()
+}

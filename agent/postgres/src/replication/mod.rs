@@ -1,0 +1,11 @@
+//! Replication slots, and connections to other servers.
+
+pub(crate) mod following;
+pub(crate) mod logical_slots;
+pub(crate) mod outside_slots;
+pub(crate) mod remote_target;
+pub(crate) mod site_probe;
+pub(crate) mod slots;
+pub(crate) mod source;
+pub(crate) mod upstream_probe;
+pub(crate) mod walsender;

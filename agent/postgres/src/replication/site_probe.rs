@@ -1,0 +1,94 @@
+//! Asks the servers of another site for their role and WAL position.
+//!
+//! The probe logs in as the WAL receiver does, so it needs no further `pg_hba.conf` entry.
+
+use crate::Instance;
+use crate::configuration::owned_settings::STANDBY_CLUSTER;
+use agent_core::cluster::OtherSite;
+use agent_core::handover::{RemoteServer, RemoteState};
+use agent_core::pg::{Position, SystemId, TimelineId};
+use futures::future::join_all;
+use pg_client::{Error, Target};
+use std::io;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Instance {
+    /// Probes all servers of `site` concurrently.
+    pub async fn probe_site(&self, site: &OtherSite) -> Vec<RemoteServer> {
+        join_all(site.servers.iter().map(|(host, port)| async move {
+            let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), *port))).await;
+            let state = match connected.map(|stream| stream.map(drop)) {
+                Ok(Ok(())) => self.identify_remote(site, host, *port).await,
+                Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => RemoteState::Stopped,
+                Ok(Err(_)) | Err(_) => RemoteState::Unreachable,
+            };
+            RemoteServer {
+                address: format!("{host}:{port}"),
+                state,
+            }
+        }))
+        .await
+    }
+
+    async fn identify_remote(&self, site: &OtherSite, host: &str, port: u16) -> RemoteState {
+        let probe = Box::pin(async {
+            let target = self
+                .site_target(host, port, &site.user, &site.tls)
+                .await
+                .map_err(|error| error.to_string())?
+                .with("password", site.password.expose())
+                .with("replication", "true")
+                .with("application_name", "pgctl-site-probe")
+                // With this, only recovery makes a transaction read-only. PostgreSQL 13 has no in_hot_standby.
+                .with_settings(&["default_transaction_read_only=off"]);
+            identify(&target).await.map_err(|error| error.to_string())
+        });
+        let error = match timeout(QUERY_TIMEOUT, probe).await {
+            Ok(Ok(state)) => return state,
+            Ok(Err(error)) => error,
+            Err(_) => format!("no response within {} s", QUERY_TIMEOUT.as_secs()),
+        };
+        RemoteState::Unknown { error }
+    }
+}
+
+async fn identify(target: &Target) -> Result<RemoteState, Error> {
+    let mut server = target.connect().await.map_err(|error| error.last)?;
+    let identity = server.command("IDENTIFY_SYSTEM").await?.concat();
+    let read_only = server.value("SHOW transaction_read_only").await?;
+    let may_fail_over = match server.value(&format!("SHOW {STANDBY_CLUSTER}")).await {
+        Ok(value) => value == "off",
+        // pgctl does not manage this server.
+        Err(error) if error.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => false,
+        Err(error) => return Err(error),
+    };
+    server.close().await;
+    parse(&identity, &read_only, may_fail_over)
+        .ok_or_else(|| io::Error::other("invalid response from the server").into())
+}
+
+fn parse(identity: &[Option<String>], read_only: &str, may_fail_over: bool) -> Option<RemoteState> {
+    let [Some(system_id), Some(timeline), Some(lsn), ..] = identity else {
+        return None;
+    };
+    let system_id = SystemId(system_id.parse().ok()?);
+    let position = Position {
+        timeline: TimelineId(timeline.parse().ok()?),
+        lsn: lsn.parse().ok()?,
+    };
+    match read_only {
+        "off" => Some(RemoteState::Primary { system_id }),
+        "on" => Some(RemoteState::Standby {
+            system_id,
+            position,
+            may_fail_over,
+        }),
+        _ => None,
+    }
+}

@@ -1,0 +1,192 @@
+//! The server that a data directory is rewound or copied from.
+
+use crate::sql::session::Session;
+use crate::{Instance, PgError, sql::status_query, sql_literal};
+use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
+use agent_core::view::Upstream;
+use std::time::{Duration, Instant};
+
+const SQL_WITHIN: Duration = Duration::from_secs(5);
+/// How long one attempt waits for the source's first checkpoint after its promotion. The checkpoint continues
+/// afterward, and the rewind is retried without limit.
+const CHECKPOINT_WITHIN: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(20);
+
+impl Instance {
+    /// Whether the server at `from` answers, and is of the same cluster as the data here. One that refuses the session answers:
+    /// a base backup logs in as another role.
+    ///
+    /// # Errors
+    /// When it cannot be reached or does not answer within seconds, or belongs to another cluster.
+    pub async fn check_source(&self, from: &Upstream) -> Result<(), PgError> {
+        let session = match self.open_source(from).await {
+            Ok(session) => session,
+            Err(PgError::Connect { answered: true, .. }) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        match self.control_data()? {
+            Some(control) => self.check_system(&session, from, control.file.system_id).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Whether `from` is a primary on `timeline`, and a standby connected to one of `slots` confirms, within a few
+    /// seconds, all WAL that the primary has flushed so far. If `slots` is empty, only the primary is checked.
+    ///
+    /// # Errors
+    /// If the source cannot be queried.
+    pub async fn source_is_replicated(
+        &self,
+        from: &Upstream,
+        timeline: TimelineId,
+        slots: &[String],
+    ) -> Result<bool, PgError> {
+        let doing = "check the standbys of the source server";
+        let session = self.open_source(from).await?;
+        let sql = "SELECT pg_current_wal_flush_lsn(), pg_walfile_name(pg_current_wal_flush_lsn()) \
+                   WHERE NOT pg_is_in_recovery()";
+        let rows = session.rows(doing, sql, SQL_WITHIN).await?;
+        let Some([Some(flushed), Some(segment)]) = rows.first().map(Vec::as_slice) else {
+            return Ok(false);
+        };
+        if status_query::timeline_of_walfile(segment) != Some(timeline) {
+            return Ok(false);
+        }
+        if slots.is_empty() {
+            return Ok(true);
+        }
+        let sql = format!(
+            "SELECT slot_name FROM pg_replication_slots WHERE active AND restart_lsn >= {}",
+            sql_literal(flushed)
+        );
+        let begun = Instant::now();
+        while begun.elapsed() < SQL_WITHIN {
+            let confirmed = session.rows(doing, &sql, SQL_WITHIN).await?;
+            if confirmed
+                .iter()
+                .flatten()
+                .flatten()
+                .any(|slot| slots.contains(slot))
+            {
+                return Ok(true);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(false)
+    }
+
+    /// Connects to the source and waits until its control file is on the timeline that it writes.
+    pub(crate) async fn ask_source(&self, from: &Upstream, ours: SystemId) -> Result<Source, PgError> {
+        let session = self.open_source(from).await?;
+        self.check_system(&session, from, ours).await?;
+        let timeline = settled_timeline(&session).await?;
+        let history = if timeline.0 <= 1 {
+            TimelineHistory {
+                timeline,
+                switches: Vec::new(),
+            }
+        } else {
+            let sql = format!(
+                "SELECT convert_from(pg_read_binary_file('pg_wal/{:08X}.history', 0, 16777216, false), 'UTF8')",
+                timeline.0
+            );
+            let doing = "read the history of the source's timeline";
+            let content = session.text(doing, &sql, SQL_WITHIN).await?.unwrap_or_default();
+            TimelineHistory::parse(timeline, &content).ok_or_else(|| PgError::Sql {
+                doing,
+                why: "the timeline history file is corrupt".to_owned(),
+            })?
+        };
+        Ok(Source { history })
+    }
+
+    /// Where the source has tablespaces outside of its data directory. One that refuses the session is taken to have none: a
+    /// base backup logs in as another role, and stops at what is in its way.
+    pub(crate) async fn tablespaces_of(&self, from: &Upstream) -> Result<Vec<String>, PgError> {
+        let session = match self.open_source(from).await {
+            Ok(session) => session,
+            Err(PgError::Connect { answered: true, .. }) => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        let sql = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE pg_tablespace_location(oid) LIKE '/%'";
+        let rows = session
+            .rows("list the tablespaces of the source server", sql, SQL_WITHIN)
+            .await?;
+        Ok(rows.into_iter().flatten().flatten().collect())
+    }
+
+    pub(crate) async fn open_source(&self, from: &Upstream) -> Result<Session, PgError> {
+        let credentials = self.credentials();
+        let target = self
+            .upstream_target(from, &credentials.rewind_user)
+            .await?
+            .with("password", credentials.rewind_password.expose())
+            .with("dbname", self.database())
+            .with("application_name", "pgctl-agent");
+        let to = format!("{}:{}", from.host, from.port);
+        // A source cluster can use a key type that only OpenSSL supports. pg_basebackup then verifies the server.
+        Session::open_classifying(&target, to, SQL_WITHIN, from.outside).await
+    }
+
+    async fn check_system(&self, session: &Session, from: &Upstream, ours: SystemId) -> Result<(), PgError> {
+        let sql = "SELECT system_identifier FROM pg_control_system()";
+        let told = session
+            .text("read the system identifier of the source server", sql, SQL_WITHIN)
+            .await?;
+        let theirs = told
+            .and_then(|text| text.parse::<i64>().ok())
+            .unwrap_or_default()
+            .cast_unsigned();
+        if SystemId(theirs) == ours {
+            return Ok(());
+        }
+        Err(PgError::Unusable {
+            path: self.config().data_dir.clone(),
+            why: format!(
+                "the directory belongs to a different database cluster: its system identifier is \
+                 {ours}, but the server at {}:{} has {}; check the addresses of the members",
+                from.host,
+                from.port,
+                SystemId(theirs)
+            ),
+        })
+    }
+}
+
+/// What a rewind has to know of its source.
+pub(crate) struct Source {
+    pub(crate) history: TimelineHistory,
+}
+
+/// The timeline of the source's control file, once that is the one it writes to.
+async fn settled_timeline(session: &Session) -> Result<TimelineId, PgError> {
+    let doing = "wait for the source's first checkpoint on its timeline";
+    let sql = "SELECT timeline_id, CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_lsn()) END, \
+               current_setting('server_version_num')::int >= 150000 FROM pg_control_checkpoint()";
+    let begun = Instant::now();
+    let mut asked = false;
+    loop {
+        let rows = session.rows(doing, sql, SQL_WITHIN).await?;
+        let row = rows.first().map(Vec::as_slice).unwrap_or_default();
+        let column = |index: usize| row.get(index).and_then(Option::as_deref);
+        let recorded = TimelineId(column(0).and_then(|text| text.parse().ok()).unwrap_or_default());
+        let written = column(1).and_then(status_query::timeline_of_walfile);
+        if written.is_none_or(|written| written == recorded) {
+            return Ok(recorded);
+        }
+        if column(2) == Some("t") && !asked {
+            asked = true;
+            session.execute(doing, "CHECKPOINT", CHECKPOINT_WITHIN).await?;
+            continue;
+        }
+        if begun.elapsed() > CHECKPOINT_WITHIN {
+            let why = "run CHECKPOINT on the source, then try again".to_owned();
+            return Err(PgError::Deadline {
+                doing,
+                after: CHECKPOINT_WITHIN,
+                why,
+            });
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,168 @@
+//! Starting the server.
+
+use crate::data_directory::control_file::ControlData;
+use crate::data_directory::data_dir::Condition;
+use crate::{Instance, PgError, ServerConf, data_directory::durable_file, processes::postmaster};
+use agent_core::pg::ControlState;
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(2);
+/// How long the server program may take to lock its data directory, and an earlier one to finish its exit.
+const LOCKED_WITHIN: Duration = Duration::from_secs(30);
+const ORPHANS_GONE_WITHIN: Duration = Duration::from_secs(5);
+/// The file that makes a server start as a standby.
+pub(crate) const STANDBY_SIGNAL: &str = "standby.signal";
+
+impl Instance {
+    /// Starts the server, always as a standby, and returns once it has locked its data directory. Whether and when it
+    /// takes connections is for [`Instance::observe`] to see.
+    ///
+    /// What is left of an earlier server without its postmaster is ended first: it can serve nobody any more, but could
+    /// still commit.
+    ///
+    /// # Errors
+    /// When the data directory cannot be used, a server already runs, or the program ends at once; the message then
+    /// carries the end of its log.
+    pub async fn start(&self, conf: &ServerConf) -> Result<(), PgError> {
+        let mut result = self.start_unnoted(conf).await;
+        if matches!(result, Err(PgError::StartFailed { .. })) && self.leave_refused_out(conf).await? {
+            result = self.start_unnoted(conf).await;
+        }
+        self.note(result)
+    }
+
+    /// Puts out of force what the server's program refuses; true if there was anything.
+    pub(crate) async fn leave_refused_out(&self, conf: &ServerConf) -> Result<bool, PgError> {
+        let (instance, conf) = (self.clone(), conf.clone());
+        let asking = tokio::task::spawn_blocking(move || instance.put_refused_out_of_force(&conf));
+        asking.await.map_err(|error| PgError::Process {
+            action: "run postgres to check the configuration".to_owned(),
+            source: std::io::Error::other(error),
+        })?
+    }
+
+    async fn start_unnoted(&self, conf: &ServerConf) -> Result<(), PgError> {
+        self.adopt().await;
+        if let Some(running) = self.process().current() {
+            // That a killed one has ended may not have been heard of yet.
+            if !running.is_stopping() && !self.target().has_struck(running.pid) {
+                return Err(PgError::StillRunning {
+                    doing: "start the server",
+                    pid: running.pid,
+                });
+            }
+            self.wait_exit(LOCKED_WITHIN).await?;
+        }
+        if let Some(job) = self.job() {
+            return Err(PgError::Busy {
+                doing: "start the server",
+                job: job.to_owned(),
+            });
+        }
+        if conf.lowers_limits
+            && let Err(error) = self.lower_limits(conf).await
+        {
+            tracing::warn!(%error, "could not apply the lowered settings; the previous values remain in effect");
+        }
+        let (instance, conf) = (self.clone(), conf.clone());
+        let preparing = tokio::task::spawn_blocking(move || instance.prepare_start(&conf).map(|()| conf));
+        let conf = preparing.await.map_err(|error| PgError::Process {
+            action: "prepare to start the server".to_owned(),
+            source: std::io::Error::other(error),
+        })??;
+        let pid = self.spawn_server(&conf)?;
+        if let Err(source) = self.note_identity(pid, true, LOCKED_WITHIN).await {
+            // It is a standby still, and stays one.
+            let killer = self.killer();
+            let _ = tokio::task::spawn_blocking(move || killer.kill(ORPHANS_GONE_WITHIN)).await;
+            return Err(PgError::Process {
+                action: "record the started server in the agent's state_dir".to_owned(),
+                source,
+            });
+        }
+        self.set_confirmed(None);
+        self.memory().settings_changed();
+        self.wait_locked(pid).await
+    }
+
+    fn prepare_start(&self, conf: &ServerConf) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        let unusable = |why: String| PgError::Unusable {
+            path: data_dir.clone(),
+            why,
+        };
+        match self.condition() {
+            Condition::Usable => {}
+            Condition::Absent => return Err(unusable(crate::data_directory::data_dir::NO_DATA.to_owned())),
+            Condition::HalfRewound(why) | Condition::Unusable(why) => return Err(unusable(why)),
+        }
+        self.end_remains()?;
+        self.remove_stale_locks()?;
+        self.prepare_socket_dir()?;
+        self.note_wal_place()?;
+        crate::configuration::hba_repair::restore_ownership(data_dir);
+        self.clean_auto_conf(conf)?;
+        self.refuse_rules_of_the_last_start()?;
+        self.place_logical_slots()?;
+        self.choose_settings(conf);
+        self.write_configuration(conf)?;
+        crate::wal::history_files::remove_trailing_placeholders(data_dir)?;
+        // A leftover request would promote a server that was only to be started.
+        durable_file::remove(&data_dir.join(crate::server::promote::PROMOTE_SIGNAL))?;
+        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
+        Ok(())
+    }
+
+    /// Ends what is left of an earlier server whose postmaster is gone, or whose data directory was moved away from under
+    /// it: nobody can tell it anything any more, and it could still commit.
+    pub(crate) fn end_remains(&self) -> Result<(), PgError> {
+        if self.target().processes().is_ok_and(|left| left.is_empty()) {
+            return Ok(());
+        }
+        if let Some(why) = self.served_by_another() {
+            return Err(PgError::Unusable {
+                path: self.config().data_dir.clone(),
+                why,
+            });
+        }
+        let ended = self.killer().kill(ORPHANS_GONE_WITHIN);
+        let ended = ended.map_err(|failed| PgError::Unusable {
+            path: self.config().data_dir.clone(),
+            why: format!("could not kill the remaining processes of a previous server: {failed}"),
+        })?;
+        tracing::warn!(
+            processes = crate::processes::kill::pid_list(&ended.killed),
+            "killed the remaining processes of a previous server"
+        );
+        Ok(())
+    }
+
+    async fn wait_locked(&self, pid: i32) -> Result<(), PgError> {
+        let begun = Instant::now();
+        let path = self.config().data_dir.join("postmaster.pid");
+        loop {
+            if postmaster::pid_file(&path).is_some_and(|file| file.pid == pid) {
+                return Ok(());
+            }
+            if self.process().pid() != Some(pid) {
+                let (said, log) = self.log_tail();
+                return Err(PgError::StartFailed { said, log });
+            }
+            if begun.elapsed() > LOCKED_WITHIN {
+                return Err(PgError::Deadline {
+                    doing: "start the server",
+                    after: LOCKED_WITHIN,
+                    why: format!("process {pid} has not locked its data directory; check for a stalled disk"),
+                });
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}
+
+pub(crate) fn is_shut_down(control: &ControlData) -> bool {
+    matches!(
+        control.file.state,
+        ControlState::ShutDown | ControlState::ShutDownInRecovery
+    )
+}

@@ -1,0 +1,10 @@
+//! Starting, stopping, disconnecting and promoting the server.
+
+pub(crate) mod clients;
+pub(crate) mod lifecycle;
+pub(crate) mod promote;
+pub(crate) mod replay;
+pub(crate) mod running;
+pub(crate) mod shutdown;
+pub(crate) mod socket_dir;
+pub(crate) mod standby;

@@ -1,0 +1,164 @@
+//! Making a standby the primary, on the timeline that was reserved for it.
+
+use crate::configuration::reload::current_flush;
+use crate::sql::session::NO_TIMEOUT;
+use crate::sql::status_query::Look;
+use crate::{Instance, PgError, data_directory::durable_file, sql::status_query, wal::wal_files};
+use agent_core::pg::{Lsn, Position, TimelineId};
+use futures::FutureExt;
+use nix::sys::signal::Signal;
+use std::time::Duration;
+
+/// The file that asks the postmaster for a promotion.
+pub(crate) const PROMOTE_SIGNAL: &str = "promote";
+const DOING: &str = "promote the standby";
+const POLL: Duration = Duration::from_millis(2);
+const SQL_WITHIN: Duration = Duration::from_secs(10);
+/// How long a checkpoint may make no progress.
+const CHECKPOINT_STALL: Duration = Duration::from_secs(60);
+
+impl Instance {
+    /// Promotes this standby to the primary of timeline `reserved` and returns where its WAL stands.
+    ///
+    /// PostgreSQL takes the lowest number above its own for which there is no history file, so the numbers between are
+    /// taken up by files without content; they must stay, since standbys that follow ask for each of them. Called again
+    /// while a promotion is under way, this waits for that one.
+    ///
+    /// # Errors
+    /// [`PgError::Timeline`] if the server would begin, or has begun, another timeline than the reserved one: before
+    /// the promotion nothing has happened; after it the server must be ended. [`PgError::Deadline`] if it is still in
+    /// recovery after `stall` without progress; it may leave it later, so it must be ended as well.
+    pub async fn promote(&self, reserved: TimelineId, stall: Duration) -> Result<Position, PgError> {
+        let postmaster = self.begin_promotion(reserved).await?;
+        let left_recovery = async {
+            loop {
+                match self.ask(SQL_WITHIN).await {
+                    Ok(look) if !look.standby => return promoted(&look, reserved),
+                    Err(error) if self.process().pid() != Some(postmaster) => return Err(error),
+                    // The status query can also fail because recovery ended while it ran.
+                    Ok(_) | Err(_) => tokio::time::sleep(POLL).await,
+                }
+            }
+        };
+        self.while_writing(DOING, stall, left_recovery).await
+    }
+
+    /// Asks the server to leave recovery on timeline `reserved`, if it has not been asked or has not done so; gives its postmaster's process id.
+    ///
+    /// # Errors
+    /// As for [`promote`](Instance::promote).
+    pub async fn begin_promotion(&self, reserved: TimelineId) -> Result<i32, PgError> {
+        let postmaster = self
+            .process()
+            .current()
+            .ok_or(PgError::NotRunning { doing: DOING })?;
+        let asked = self.memory().is_promoting(postmaster.pid, reserved);
+        if !asked && self.ask(SQL_WITHIN).await?.standby {
+            self.request_promotion(reserved).await?;
+            self.memory().set_promoting(postmaster.pid, reserved);
+            postmaster.signal(Signal::SIGUSR1)?;
+        }
+        Ok(postmaster.pid)
+    }
+
+    async fn request_promotion(&self, reserved: TimelineId) -> Result<(), PgError> {
+        let instance = self.clone();
+        let preparing = tokio::task::spawn_blocking(move || {
+            instance.reserve_timelines(reserved)?;
+            agent_ports::failpoint::reach("promotion-timeline-reserved");
+            let path = instance.config().data_dir.join(PROMOTE_SIGNAL);
+            durable_file::replace_at_once(&path, "", 0o600)?;
+            Ok(())
+        });
+        preparing.await.map_err(|error| PgError::Process {
+            action: "prepare the promotion".to_owned(),
+            source: std::io::Error::other(error),
+        })?
+    }
+
+    /// Makes `reserved` the next timeline that this server will begin.
+    fn reserve_timelines(&self, reserved: TimelineId) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        let control = self.existing_control()?;
+        let own = control.file.newest_timeline();
+        let refuse = |found, why: &str| {
+            Err(PgError::Timeline {
+                reserved,
+                found,
+                why: why.to_owned(),
+            })
+        };
+        if reserved <= own {
+            return refuse(own, "this server is already on that timeline or a later one");
+        }
+        if wal_files::history_path(data_dir, reserved).exists() {
+            return refuse(
+                reserved,
+                "pg_wal already contains a history file for that timeline; reserve a higher one",
+            );
+        }
+        let skipped = (own.0 + 1..reserved.0).map(TimelineId);
+        self.write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))
+    }
+
+    /// Performs a checkpoint, and waits for as long as it makes progress.
+    ///
+    /// # Errors
+    /// If the server refuses it, or it stalls.
+    pub async fn checkpoint(&self) -> Result<(), PgError> {
+        self.timed_checkpoint().await.map(drop)
+    }
+
+    /// The same, returning the duration of the checkpoint without that of the login.
+    ///
+    /// # Errors
+    /// As for [`Instance::checkpoint`].
+    pub async fn timed_checkpoint(&self) -> Result<Duration, PgError> {
+        let doing = "perform a checkpoint";
+        let session = self.session(&[], SQL_WITHIN).await?;
+        let begun = std::time::Instant::now();
+        self.while_writing(
+            doing,
+            CHECKPOINT_STALL,
+            session.execute(doing, "CHECKPOINT", NO_TIMEOUT),
+        )
+        .await?;
+        Ok(begun.elapsed())
+    }
+
+    /// On a primary: writes a WAL record, flushes it, and returns a position after it and after every earlier commit.
+    ///
+    /// # Errors
+    /// On a standby, or if the server does not respond.
+    pub async fn current_wal_flush(&self) -> Result<Lsn, PgError> {
+        let doing = "flush the WAL";
+        self.with_control(doing, SQL_WITHIN, move |open| {
+            async move {
+                let commit = "SELECT pg_logical_emit_message(true, 'pgctl', '')";
+                open.session.execute(doing, commit, NO_TIMEOUT).await?;
+                current_flush(&open.session, doing).await
+            }
+            .boxed()
+        })
+        .await
+    }
+}
+
+fn promoted(look: &Look, reserved: TimelineId) -> Result<Position, PgError> {
+    let timeline = look
+        .walfile
+        .as_deref()
+        .and_then(status_query::timeline_of_walfile);
+    match timeline.zip(look.flush) {
+        Some((timeline, lsn)) if timeline == reserved => Ok(Position { timeline, lsn }),
+        Some((found, _)) => Err(PgError::Timeline {
+            reserved,
+            found,
+            why: "the server has already left recovery on that timeline".to_owned(),
+        }),
+        None => Err(PgError::Sql {
+            doing: DOING,
+            why: "the server did not report its WAL position".to_owned(),
+        }),
+    }
+}

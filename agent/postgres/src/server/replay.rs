@@ -1,0 +1,157 @@
+//! Proves that a standby has replayed the WAL that it pledged, before it is promoted.
+//!
+//! PostgreSQL takes the first unreadable record for the end of WAL and promotes there without an error. The check comes
+//! first, so that no truncated timeline is ever created, archived or followed.
+
+use crate::processes::write_progress::WriteProgress;
+use crate::sql::status_query::Look;
+use crate::{Instance, PgError, ServerConf, wal::wal_files};
+use agent_core::pg::{Lsn, Position};
+use nix::sys::signal::Signal;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+const DOING: &str = "replay the received WAL";
+const POLL: Duration = Duration::from_millis(5);
+const SQL_TIMEOUT: Duration = crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
+/// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it waiting
+/// for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the limit.
+const UNREADABLE_AFTER: u32 = 400;
+/// Terminates the sessions that the startup process waits for. Returns their process IDs.
+/// `pg_locks` shows every open transaction, even with `track_activities` off, and logins that wait for a catalog lock.
+const TERMINATE_READERS: &str = "SELECT reader.pid \
+    FROM pg_stat_get_activity(NULL) reader, pg_stat_get_activity(NULL) startup \
+    WHERE startup.backend_type = 'startup' AND CASE \
+      WHEN startup.backend_type <> 'startup' OR reader.datid IS NULL OR reader.application_name = 'pgctl-agent' THEN false \
+      WHEN CASE WHEN startup.wait_event_type = 'Lock' THEN reader.pid IN (SELECT held.pid FROM pg_locks held \
+          JOIN pg_locks wanted USING (database, relation) WHERE wanted.pid = startup.pid AND NOT wanted.granted) \
+        WHEN startup.wait_event = 'RecoveryConflictSnapshot' THEN reader.backend_xmin IS NOT NULL \
+        WHEN startup.wait_event IN ('BufferPin', 'RecoveryConflictTablespace') \
+          THEN reader.pid IN (SELECT pid FROM pg_locks WHERE locktype = 'virtualxid') END \
+      THEN pg_terminate_backend(reader.pid) END \
+    UNION ALL SELECT pid FROM pg_locks WHERE CASE WHEN NOT granted \
+      AND pid NOT IN (SELECT pid FROM pg_stat_get_activity(NULL) WHERE datid IS NOT NULL OR backend_type = 'startup') \
+      AND EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' \
+        AND (wait_event_type = 'Lock' OR wait_event LIKE 'RecoveryConflict%')) \
+      THEN pg_terminate_backend(pid) END";
+/// Replay that pauses for less than this is not blocked.
+const READER_GRACE: Duration = Duration::from_millis(25);
+
+impl Instance {
+    /// Waits until this standby has replayed every complete record before `end`, for as long as replay makes progress.
+    ///
+    /// # Errors
+    /// [`PgError::DamagedWal`] if it cannot read them; [`PgError::Deadline`] if replay stalls for `stall_timeout`.
+    pub async fn replay_to(&self, end: Position, stall_timeout: Duration) -> Result<(), PgError> {
+        let (mut replayed, mut starved) = (None, 0);
+        // One record can take long: CREATE DATABASE copies a whole directory.
+        let mut progress = WriteProgress::of(&["startup"]);
+        loop {
+            match self.ask(SQL_TIMEOUT).await {
+                Ok(look) if look.replay >= Some(end.lsn) => return Ok(()),
+                Ok(look) if look.replay > replayed => {
+                    (replayed, starved) = (look.replay, 0);
+                    progress.advance();
+                }
+                Ok(Look { replay: Some(at), .. })
+                    if self
+                        .off_thread(move |this| Ok(this.is_partial_record(at, end)))
+                        .await? =>
+                {
+                    return Ok(());
+                }
+                Ok(look) if look.startup_waits.as_deref() == Some("RecoveryApplyDelay") => {
+                    // The operator's own recovery_min_apply_delay. Only a nonzero delay overrides it.
+                    if let Some(conf) = self.last_conf() {
+                        self.reconfigure(&ServerConf {
+                            apply_delay_ms: 1,
+                            ..conf
+                        })
+                        .await?;
+                    }
+                }
+                Ok(look @ Look { replay: Some(at), .. }) if look.waits_for_wal() => {
+                    starved += 1;
+                    if starved >= UNREADABLE_AFTER {
+                        return Err(PgError::DamagedWal {
+                            replayed: at,
+                            expected: end.lsn,
+                        });
+                    }
+                }
+                Err(error) if self.process().pid().is_none() => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+            if progress.stalled_for(self) >= stall_timeout {
+                let why = format!("replay made no progress toward {end}");
+                return Err(PgError::Deadline {
+                    doing: DOING,
+                    after: stall_timeout,
+                    why,
+                });
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    fn is_partial_record(&self, start: Lsn, end: Position) -> bool {
+        self.existing_control().is_ok_and(|control| {
+            wal_files::is_partial_record(
+                &self.config().data_dir,
+                start,
+                end,
+                control.segment_size,
+                control.page_size,
+            )
+        })
+    }
+
+    /// Sets the position at which this node received the current grant; `None` if another node has it.
+    pub fn set_granted(&self, granted: Option<Position>) {
+        *self
+            .memory()
+            .granted
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = granted;
+    }
+
+    /// A restarted standby no longer counts an incomplete last record. That must not look like WAL lost since its grant.
+    pub(crate) fn with_partial_record(&self, position: Position) -> Position {
+        let granted = *self
+            .memory()
+            .granted
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        granted
+            .filter(|end| end.timeline == position.timeline && self.is_partial_record(position.lsn, *end))
+            .unwrap_or(position)
+    }
+
+    /// Terminates the sessions that block replay now, and returns their process IDs. With `resume`, also ends a replay pause.
+    ///
+    /// # Errors
+    /// If the server does not respond.
+    pub async fn unblock_replay(&self, resume: bool) -> Result<Vec<String>, PgError> {
+        let look = self.ask(SQL_TIMEOUT).await?;
+        if !look.standby || look.waits_for_wal() {
+            return Ok(Vec::new());
+        }
+        // At a recovery target, resuming would end recovery.
+        if resume && look.paused == Some(true) && look.has_target == Some(false) {
+            self.control_rows(DOING, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
+                .await?;
+        }
+        tokio::time::sleep(READER_GRACE).await;
+        if self.ask(SQL_TIMEOUT).await?.replay != look.replay {
+            return Ok(Vec::new());
+        }
+        let terminated = self.control_values(DOING, TERMINATE_READERS, SQL_TIMEOUT).await?;
+        let waiting = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
+        // The startup process sleeps for up to a second between its checks, unless a signal wakes it.
+        self.signal_children(
+            &self.control_values(DOING, waiting, SQL_TIMEOUT).await?,
+            Signal::SIGUSR1,
+        );
+        Ok(terminated)
+    }
+}

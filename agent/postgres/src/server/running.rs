@@ -1,0 +1,41 @@
+//! A server that somebody else has started goes on running under this agent, if its operator wants that.
+
+use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
+use crate::server::lifecycle::STANDBY_SIGNAL;
+use crate::{Instance, PgError, ServerConf};
+use std::path::Path;
+
+/// Whether something other than pgctl set this data directory up as a standby: Patroni, or `pg_basebackup -R`.
+pub(crate) fn is_external_standby(data_dir: &Path) -> bool {
+    // The agent removes this setting before it starts a server.
+    let has_upstream = || {
+        let lines = setting_lines(&data_dir.join("postgresql.auto.conf"));
+        let last = lines.iter().rfind(|line| line.name == "primary_conninfo");
+        last.is_some_and(|line| !line.value.is_empty())
+    };
+    data_dir.join(STANDBY_SIGNAL).exists() && (!data_dir.join(INCLUDE_FILE).exists() || has_upstream())
+}
+
+impl Instance {
+    /// Lets the agent in to the running server, which is told nothing else yet. What the agent has configured before knows it already.
+    ///
+    /// # Errors
+    /// If the files with the server's access rules cannot be written.
+    pub async fn enter(&self) -> Result<(), PgError> {
+        if self.process().pid().is_none() || self.config().data_dir.join(INCLUDE_FILE).exists() {
+            return Ok(());
+        }
+        let instance = self.clone();
+        let writing = tokio::task::spawn_blocking(move || {
+            let conf = ServerConf::alone();
+            crate::configuration::hba_repair::restore_ownership(instance.data_dir());
+            instance.write_door(&conf)?;
+            instance.write_access_rules(&conf)
+        });
+        writing.await.map_err(|error| PgError::Process {
+            action: "write pg_hba.conf for the running server".to_owned(),
+            source: std::io::Error::other(error),
+        })??;
+        self.have_it_read()
+    }
+}

@@ -1,0 +1,202 @@
+//! Stopping the server. Writing its buffers may take any time; consumers, clients and the archiver may not.
+
+use crate::processes::proc_table::Process;
+use crate::processes::write_progress::WriteProgress;
+use crate::server::lifecycle::is_shut_down;
+use crate::{Instance, PgError, StopMode, Stopped, processes::pidfd, wal::wal_files};
+use agent_core::pg::ControlState;
+use nix::sys::signal::Signal;
+use std::time::{Duration, Instant};
+
+const DOING: &str = "stop the server";
+const POLL: Duration = Duration::from_millis(2);
+const SLOW_POLL: Duration = Duration::from_millis(50);
+/// PostgreSQL writes its shutdown checkpoint only after every logical consumer has confirmed all changes. A consumer
+/// that is disconnected instead resumes from its slot.
+const CONSUMER_GRACE: Duration = Duration::from_millis(150);
+const CONSUMERS: &str = "SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical'";
+/// How long a shutdown may stall before the sessions that remain are taken for the cause.
+const SESSION_GRACE: Duration = Duration::from_secs(2);
+/// How long the processes may take to exit after each of SIGQUIT and SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Instance {
+    /// Stops the server. In [`StopMode::Fast`] this returns as soon as the control file says that it is shut down, since
+    /// no WAL can follow that; the process exits a little later ([`Instance::wait_exit`]). Nothing to stop is a success.
+    ///
+    /// # Errors
+    /// After `stall` without progress, naming the remaining processes. The server continues its shutdown.
+    pub async fn stop(&self, mode: StopMode, stall: Duration) -> Result<Stopped, PgError> {
+        self.stop_with(mode, stall, None).await
+    }
+
+    /// A fast shutdown while applications wait for the next primary.
+    ///
+    /// # Errors
+    /// As for [`Instance::stop`], and soon if a client's backend does not exit.
+    pub async fn stop_for_switchover(&self, stall: Duration) -> Result<Stopped, PgError> {
+        // Consumers that are missed here are disconnected once the shutdown stalls.
+        let consumers = self.control_values(DOING, CONSUMERS, CONSUMER_GRACE).await;
+        self.stop_with(StopMode::Fast, stall, Some(consumers.unwrap_or_default()))
+            .await
+    }
+
+    /// `consumers` is set in a switchover.
+    async fn stop_with(
+        &self,
+        mode: StopMode,
+        stall: Duration,
+        mut consumers: Option<Vec<String>>,
+    ) -> Result<Stopped, PgError> {
+        let (begun, switchover) = (Instant::now(), consumers.is_some());
+        let Some(postmaster) = self.process().current() else {
+            return self.stopped();
+        };
+        let marked =
+            || Ok::<bool, PgError>(self.control_data()?.is_some_and(|control| is_shut_down(&control)));
+        // A server that is still starting up has not yet marked the control file as in use.
+        let mark_counts = !marked()? && mode == StopMode::Fast;
+        postmaster.set_stopping();
+        let signal = match mode {
+            StopMode::Fast => Signal::SIGINT,
+            StopMode::Immediate => Signal::SIGQUIT,
+        };
+        match postmaster.signal(signal) {
+            Err(PgError::Process { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
+            other => other?,
+        }
+        let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
+        let mut clients = usize::MAX;
+        while self.process().pid() == Some(postmaster.pid) && !(mark_counts && marked()?) {
+            if let Some(pids) = consumers.take_if(|_| begun.elapsed() >= CONSUMER_GRACE) {
+                self.signal_children(&pids, Signal::SIGTERM);
+            }
+            let slow = begun.elapsed() >= SESSION_GRACE / 2;
+            if slow {
+                let left = self
+                    .children()
+                    .into_iter()
+                    .filter(Process::answers_clients)
+                    .count();
+                if left < clients {
+                    clients = left;
+                    progress.advance();
+                }
+            }
+            let stalled = progress.stalled_for(self);
+            let limit = if switchover && clients > 0 {
+                stall.min(SESSION_GRACE)
+            } else {
+                stall
+            };
+            if stalled >= limit {
+                return Err(PgError::Deadline {
+                    doing: DOING,
+                    after: limit,
+                    why: self.blockers(),
+                });
+            }
+            if stalled >= SESSION_GRACE && clients == 0 {
+                self.disconnect_external_senders();
+            }
+            tokio::time::sleep(if slow { SLOW_POLL } else { POLL }).await;
+        }
+        self.stopped()
+    }
+
+    /// Members keep their WAL senders, because they need the shutdown checkpoint.
+    fn disconnect_external_senders(&self) {
+        let member = format!("walsender {} ", self.credentials().replication_user);
+        for child in self.children() {
+            if child.is_one_of(&["walsender "]) && !child.is_one_of(&[&member]) {
+                child.signal(Signal::SIGTERM);
+            }
+        }
+    }
+
+    /// Waits until the postmaster and all other processes of the server are gone. The last one is usually its log
+    /// collector.
+    ///
+    /// # Errors
+    /// After `stall` without progress, naming the remaining processes.
+    pub async fn wait_exit(&self, stall: Duration) -> Result<(), PgError> {
+        let mut progress = WriteProgress::of(&["checkpointer", "startup", "archiver"]);
+        let mut postmaster = self.postmaster();
+        loop {
+            if self.process().pid().is_some() {
+                let _ = tokio::time::timeout(SLOW_POLL, postmaster.changed()).await;
+            } else {
+                let left = self.target().processes();
+                if left.as_ref().is_ok_and(Vec::is_empty) {
+                    return Ok(());
+                }
+                let next = left.iter().flatten().next().and_then(|process| {
+                    let exited = pidfd::open(process.pid).and_then(pidfd::watch).ok()?;
+                    process.still_alive().then_some(exited)
+                });
+                match next {
+                    Some(exited) => drop(tokio::time::timeout(SLOW_POLL, exited.readable()).await),
+                    None => tokio::time::sleep(POLL).await,
+                }
+            }
+            if progress.stalled_for(self) >= stall {
+                return Err(PgError::Deadline {
+                    doing: "wait for the server to exit",
+                    after: stall,
+                    why: self.blockers(),
+                });
+            }
+        }
+    }
+
+    /// Terminates the rest of a server whose shutdown does not finish, including a running `archive_command`.
+    ///
+    /// # Errors
+    /// If processes survive SIGKILL.
+    pub async fn abort_shutdown(&self) -> Result<(), PgError> {
+        for archiver in self
+            .children()
+            .iter()
+            .filter(|child| child.is_one_of(&["archiver"]))
+        {
+            // The archiver leads a process group, and ignores SIGQUIT while its command runs.
+            let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(archiver.pid), Signal::SIGKILL);
+        }
+        // Unlike SIGKILL, this lets the postmaster release its shared memory.
+        if self.stop(StopMode::Immediate, KILL_TIMEOUT).await.is_ok()
+            && self.wait_exit(SLOW_POLL).await.is_ok()
+        {
+            return Ok(());
+        }
+        let killer = self.killer();
+        // The wait below reports what survives.
+        let _ = tokio::task::spawn_blocking(move || killer.kill(KILL_TIMEOUT)).await;
+        self.wait_exit(KILL_TIMEOUT).await
+    }
+
+    fn stopped(&self) -> Result<Stopped, PgError> {
+        let control = self
+            .control_data()?
+            .filter(|control| control.file.state == ControlState::ShutDown);
+        let end = control.map(|control| wal_files::end_of_checkpoint(&self.config().data_dir, &control));
+        Ok(Stopped {
+            clean_end: end.transpose()?,
+        })
+    }
+
+    /// The server's processes by their titles, which tell sessions, their users and what they do.
+    fn blockers(&self) -> String {
+        let titles: Vec<String> = self
+            .target()
+            .processes()
+            .iter()
+            .flatten()
+            .map(|process| format!("{} ({})", process.pid, process.title()))
+            .collect();
+        format!(
+            "these processes are blocking the shutdown: {}; terminate the sessions, or stop the server \
+             in immediate mode",
+            titles.join(", ")
+        )
+    }
+}

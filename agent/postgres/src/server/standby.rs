@@ -1,0 +1,143 @@
+//! Cutting a standby off its upstream: the half of a pledge that happens in the server.
+
+use crate::processes::proc_table::Process;
+use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
+use crate::{Instance, PgError, ServerConf};
+use agent_core::pg::Position;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(1);
+/// When the walreceiver is told to end directly: the process that would end it may be waiting in the replay.
+const NUDGE_AFTER: Duration = Duration::from_millis(100);
+/// For how long the walreceiver must have been seen gone.
+const QUIET: Duration = Duration::from_millis(5);
+/// How long the shell around an interrupted `restore_command` may take to exit.
+const RESTORE_SHELL_WITHIN: Duration = Duration::from_secs(3);
+const DEADLINE: Duration = Duration::from_secs(5);
+
+impl Instance {
+    /// Puts a configuration without upstream into force, waits until the walreceiver is gone, and tells how far the WAL
+    /// reaches then. From here on this standby acknowledges nothing to anybody.
+    ///
+    /// A walreceiver that the server had asked for a moment earlier cannot come up later and stream: the password file
+    /// is emptied before anything else, and only our access rule lets the replication role in.
+    ///
+    /// # Errors
+    /// When `conf` has an upstream, the server is no standby, or the receiver does not end within some seconds. The
+    /// caller must then not pledge.
+    pub async fn cut_upstream(&self, conf: &ServerConf) -> Result<Position, PgError> {
+        let doing = "disconnect the standby from its upstream";
+        if conf.upstream.is_some() {
+            return Err(PgError::Setting {
+                name: "primary_conninfo".to_owned(),
+                why: "cannot disconnect a standby with a configuration that specifies an upstream".to_owned(),
+            });
+        }
+        if self.process().pid().is_none() {
+            return Err(PgError::NotRunning { doing });
+        }
+        self.copies().forget();
+        self.reconfigure(conf).await?;
+        self.end_restore_command().await;
+        let begun = Instant::now();
+        let mut gone_since: Option<Instant> = None;
+        loop {
+            let look = self.ask(PLEDGE_QUERY_TIMEOUT).await?;
+            if !look.standby {
+                return Err(PgError::Sql {
+                    doing,
+                    why: "this server is not in recovery".to_owned(),
+                });
+            }
+            match &look.receiver {
+                None if gone_since.get_or_insert_with(Instant::now).elapsed() >= QUIET => break,
+                None => {}
+                Some(receiver) => {
+                    gone_since = None;
+                    if begun.elapsed() >= NUDGE_AFTER {
+                        self.end_receiver(receiver.pid);
+                    }
+                }
+            }
+            if begun.elapsed() >= DEADLINE {
+                let why = "the WAL receiver is still running; check for a stalled disk".to_owned();
+                return Err(PgError::Deadline {
+                    doing,
+                    after: DEADLINE,
+                    why,
+                });
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        self.caught_up_position(DEADLINE).await
+    }
+
+    /// The shells in which the startup process is running the operator's `restore_command`.
+    fn restore_shells(&self) -> Vec<Process> {
+        let postmaster = self
+            .postmaster_process()
+            .filter(|_| self.config().wal_commands.is_none());
+        let children = postmaster.iter().flat_map(Process::children);
+        let startup = children.filter(|child| child.is_one_of(&["startup"]));
+        startup.flat_map(|startup| startup.children()).collect()
+    }
+
+    /// Kills the operator's `restore_command`, if it is running. Its shell survives and reports a missing file: see
+    /// [`Instance::standby_restore_command`].
+    pub fn interrupt_restore_command(&self) {
+        for process in self.restore_shells().iter().flat_map(descendants) {
+            process.signal(Signal::SIGKILL);
+        }
+    }
+
+    /// Ends the operator's `restore_command`, which would delay replay and promotion. If its shell must be killed too, the
+    /// server restarts.
+    async fn end_restore_command(&self) {
+        let begun = Instant::now();
+        while let shells = self.restore_shells()
+            && !shells.is_empty()
+        {
+            if begun.elapsed() >= RESTORE_SHELL_WITHIN {
+                tracing::warn!("killed a hung restore_command; the server restarts");
+                shells.iter().for_each(|shell| shell.signal(Signal::SIGKILL));
+                return;
+            }
+            self.interrupt_restore_command();
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// The end of the WAL, waiting for a server that still reads what was on its disk.
+    async fn caught_up_position(&self, deadline: Duration) -> Result<Position, PgError> {
+        let begun = Instant::now();
+        loop {
+            match self.tail_position().await {
+                Err(PgError::Deadline { .. }) if begun.elapsed() < deadline => tokio::time::sleep(POLL).await,
+                answer => return answer,
+            }
+        }
+    }
+
+    /// SIGTERM to the walreceiver, if that process is one of this server's.
+    fn end_receiver(&self, pid: i32) {
+        let ours = self
+            .target()
+            .processes()
+            .unwrap_or_default()
+            .into_iter()
+            .find(|process| process.pid == pid);
+        if ours.is_some_and(|process| process.title().contains("walreceiver")) {
+            // If it has ended meanwhile, all is well.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        }
+    }
+}
+
+fn descendants(process: &Process) -> Vec<Process> {
+    let mut found = process.children();
+    let below: Vec<Process> = found.iter().flat_map(descendants).collect();
+    found.extend(below);
+    found
+}

@@ -1,0 +1,279 @@
+//! The sessions that the agent keeps open, so that monitoring, pledging and promotion need no new login.
+//!
+//! A caller's timeout never closes such a session. The login or statement continues, and the next caller waits for it,
+//! so a slow server is not handed one abandoned backend after another.
+
+use crate::sql::session::{NO_TIMEOUT, Session, TEMPLATE};
+use crate::{Instance, PgError};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tokio_postgres::Statement;
+use tokio_postgres::error::SqlState;
+
+/// A session that waited for a lock indefinitely could block WAL replay with its snapshot.
+const SETTINGS: [&str; 3] = [
+    "lock_timeout=500ms",
+    "synchronous_commit=local",
+    "client_min_messages=warning",
+];
+/// How long the main session may fail to answer before the fallback session is used as well.
+pub(crate) const FALLBACK_AFTER: Duration = Duration::from_millis(300);
+/// `CREATE DATABASE` waits five seconds for other sessions to leave its template, and checks every 100 ms.
+const TEMPLATE_USE: Duration = Duration::from_secs(2);
+const TEMPLATE_PAUSE: Duration = Duration::from_millis(250);
+
+/// Rows as text.
+pub(crate) type Rows = Vec<Vec<Option<String>>>;
+
+/// An open session and the postmaster that it belongs to.
+pub(crate) struct Connected {
+    pub postmaster: i32,
+    pub session: Session,
+    /// The status query, once it has been prepared.
+    pub status: Option<Statement>,
+    opened: Instant,
+}
+
+/// One session that runs one operation at a time.
+#[derive(Clone, Default)]
+pub(crate) struct PersistentSession {
+    /// `None` for the agent's usual database.
+    database: Option<&'static str>,
+    /// Disconnects after each operation, even if the caller has timed out.
+    single_use: bool,
+    connected: Arc<tokio::sync::Mutex<Option<Connected>>>,
+    /// The postmaster to which the session is open; 0 during a login.
+    open_to: Arc<AtomicI32>,
+}
+
+impl PersistentSession {
+    /// Runs `operation`, after logging in if necessary. It does not start once the returned future has been dropped.
+    pub(crate) async fn run<T, F>(&self, instance: &Instance, operation: F) -> Result<T, PgError>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a mut Connected) -> BoxFuture<'a, Result<T, PgError>> + Send + 'static,
+    {
+        let mut slot = Arc::clone(&self.connected).lock_owned().await;
+        let (sender, receiver) = oneshot::channel();
+        let (this, instance) = (self.clone(), instance.clone());
+        tokio::spawn(async move {
+            let result = match this.connect(&instance, &mut slot).await {
+                Ok(_) if sender.is_closed() => {
+                    if this.single_use {
+                        *slot = None;
+                    }
+                    return;
+                }
+                Ok(connected) => operation(connected).await,
+                Err(error) => Err(error),
+            };
+            if this.single_use || matches!(result, Err(PgError::Connect { .. })) {
+                *slot = None;
+            }
+            drop(slot);
+            // The caller may have timed out.
+            let _ = sender.send(result);
+        });
+        receiver.await.map_err(|error| PgError::Process {
+            action: "query the server".to_owned(),
+            source: std::io::Error::other(error),
+        })?
+    }
+
+    async fn connect<'a>(
+        &self,
+        instance: &Instance,
+        slot: &'a mut Option<Connected>,
+    ) -> Result<&'a mut Connected, PgError> {
+        let postmaster = instance.process().pid().unwrap_or_default();
+        let usable = |open: &Connected| open.postmaster == postmaster && !open.session.is_closed();
+        if let Some(open) = slot.take().filter(usable) {
+            return Ok(slot.insert(open));
+        }
+        self.open_to.store(0, Ordering::SeqCst);
+        let session = match self.database {
+            Some(database) => instance.agent_session(database, &SETTINGS, NO_TIMEOUT).await?,
+            None => instance.session_as_others(&SETTINGS, NO_TIMEOUT).await?,
+        };
+        self.open_to.store(postmaster, Ordering::SeqCst);
+        Ok(slot.insert(Connected {
+            postmaster,
+            session,
+            status: None,
+            opened: Instant::now(),
+        }))
+    }
+
+    /// Logs in ahead of need, in the background.
+    pub(crate) fn preconnect(&self, instance: &Instance) {
+        if let Ok(mut slot) = Arc::clone(&self.connected).try_lock_owned() {
+            let (this, instance) = (self.clone(), instance.clone());
+            tokio::spawn(async move {
+                if let Err(error) = this.connect(&instance, &mut slot).await {
+                    tracing::debug!(%error, "could not open a session in advance");
+                }
+            });
+        }
+    }
+
+    /// Whether the latest login was to this postmaster, and has succeeded.
+    pub(crate) fn is_open_to(&self, postmaster: i32) -> bool {
+        self.open_to.load(Ordering::SeqCst) == postmaster
+    }
+
+    /// Closes the session, unless it is in use.
+    pub(crate) fn close(&self) {
+        if let Ok(mut slot) = self.connected.try_lock() {
+            *slot = None;
+        }
+    }
+}
+
+/// The persistent sessions of one instance.
+pub(crate) struct ControlSessions {
+    main: PersistentSession,
+    /// In another database, for when a system catalog of the usual one is locked. A standby keeps such a lock of a
+    /// failed primary until the promotion, even across restarts.
+    fallback: PersistentSession,
+    /// For the first commit of an epoch, which waits for standbys.
+    pub first_commit: PersistentSession,
+    /// The same in the fallback database.
+    pub first_commit_fallback: PersistentSession,
+    main_silent_since: Mutex<Option<Instant>>,
+}
+
+impl Default for ControlSessions {
+    fn default() -> Self {
+        ControlSessions {
+            main: PersistentSession::default(),
+            fallback: PersistentSession {
+                database: Some(TEMPLATE),
+                ..PersistentSession::default()
+            },
+            first_commit: PersistentSession::default(),
+            first_commit_fallback: PersistentSession {
+                database: Some(TEMPLATE),
+                single_use: true,
+                ..PersistentSession::default()
+            },
+            main_silent_since: Mutex::default(),
+        }
+    }
+}
+
+impl ControlSessions {
+    fn main_silent_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.main_silent_since
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the main session has completed its login to this postmaster.
+    pub(crate) fn is_open_to(&self, postmaster: i32) -> bool {
+        self.main.is_open_to(postmaster)
+    }
+
+    /// On a primary: leaves the template database often enough for `CREATE DATABASE` to succeed.
+    pub(crate) fn vacate_template(&self) {
+        if let Ok(mut slot) = Arc::clone(&self.fallback.connected).try_lock_owned()
+            && slot
+                .take_if(|open| open.opened.elapsed() >= TEMPLATE_USE)
+                .is_some()
+        {
+            tokio::spawn(async move {
+                tokio::time::sleep(TEMPLATE_PAUSE).await;
+                drop(slot);
+            });
+        }
+    }
+}
+
+/// Whether a login or a statement timed out waiting for a lock.
+pub(crate) fn is_lock_timeout(error: &PgError) -> bool {
+    matches!(error, PgError::Sql { why, .. } | PgError::Connect { why, .. }
+        if why.contains(SqlState::LOCK_NOT_AVAILABLE.code()))
+}
+
+impl Instance {
+    /// Runs an idempotent `operation` that works in any database. It should avoid the views that join shared catalogs,
+    /// such as `pg_stat_activity`, because a lock on those blocks every database.
+    pub(crate) async fn with_control<T, F>(
+        &self,
+        doing: &'static str,
+        timeout: Duration,
+        operation: F,
+    ) -> Result<T, PgError>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a mut Connected) -> BoxFuture<'a, Result<T, PgError>> + Clone + Send + 'static,
+    {
+        let sessions = self.control();
+        let silent = sessions
+            .main_silent_since()
+            .get_or_insert_with(Instant::now)
+            .elapsed();
+        let (instance, on_main) = (self.clone(), operation.clone());
+        let main = sessions.main.run(self, move |open| {
+            async move {
+                let answer = on_main(open).await?;
+                // Also if the fallback session was faster.
+                *instance.control().main_silent_since() = None;
+                Ok(answer)
+            }
+            .boxed()
+        });
+        let main = async {
+            match main.await {
+                Err(error) if is_lock_timeout(&error) => None,
+                answer => Some(answer),
+            }
+        };
+        let fallback = async move {
+            tokio::time::sleep(FALLBACK_AFTER.saturating_sub(silent)).await;
+            sessions.fallback.run(self, operation).await
+        };
+        tokio::select! {
+            biased;
+            Some(answer) = main => {
+                *sessions.main_silent_since() = None;
+                sessions.fallback.close();
+                answer
+            }
+            Ok(answer) = fallback => Ok(answer),
+            () = tokio::time::sleep(timeout) => Err(PgError::Deadline {
+                doing,
+                after: timeout,
+                why: "the server did not respond; it may be overloaded or hung, or a system catalog may be locked".to_owned(),
+            }),
+        }
+    }
+
+    /// The rows of `sql`, through [`Instance::with_control`].
+    pub(crate) async fn control_rows(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        timeout: Duration,
+    ) -> Result<Rows, PgError> {
+        let sql = sql.to_owned();
+        self.with_control(doing, timeout, move |open| {
+            async move { open.session.rows(doing, &sql, NO_TIMEOUT).await }.boxed()
+        })
+        .await
+    }
+
+    /// The non-null values that `sql` returns.
+    pub(crate) async fn control_values(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        timeout: Duration,
+    ) -> Result<Vec<String>, PgError> {
+        let rows = self.control_rows(doing, sql, timeout).await?;
+        Ok(rows.into_iter().flatten().flatten().collect())
+    }
+}

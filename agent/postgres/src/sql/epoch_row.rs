@@ -1,0 +1,101 @@
+//! The first commit of an epoch, which proves that a new primary's commits reach its synchronous standbys.
+
+use crate::configuration::reload::current_flush;
+use crate::sql::control::{FALLBACK_AFTER, is_lock_timeout};
+use crate::sql::heartbeat::{self, NOW};
+use crate::sql::session::{NO_TIMEOUT, Session};
+use crate::{Instance, PgError};
+use agent_core::ids::Epoch;
+use agent_core::pg::Lsn;
+use futures::FutureExt;
+use std::time::Duration;
+
+const DOING: &str = "make the first commit of the epoch";
+
+impl Instance {
+    /// On a standby: opens the session for [`Instance::write_epoch_row`] in advance.
+    pub fn prepare_first_commit(&self) {
+        self.control().first_commit.preconnect(self);
+    }
+
+    /// Commits a transaction and waits until it is acknowledged as `synchronous_standby_names` demands. Returns a
+    /// position at or after that commit. It can be repeated.
+    ///
+    /// # Errors
+    /// [`PgError::Deadline`] or [`PgError::NotAcknowledged`] if the acknowledgment does not come. PostgreSQL reports a
+    /// canceled wait as a success with a warning, so the wait is never canceled, and any warning counts as failure.
+    pub async fn write_epoch_row(&self, epoch: Epoch, deadline: Duration) -> Result<Lsn, PgError> {
+        let session = &self.control().first_commit;
+        let usual = async {
+            match session
+                .run(self, move |open| {
+                    record_and_commit(&mut open.session, epoch).boxed()
+                })
+                .await
+            {
+                Err(error) if is_lock_timeout(&error) => self.commit_in_template().await,
+                result => result,
+            }
+        };
+        let fallback = async {
+            tokio::time::sleep(FALLBACK_AFTER).await;
+            // Another database is of no use to a commit that waits for a standby.
+            if self.process().pid().is_some_and(|pid| session.is_open_to(pid)) {
+                return None;
+            }
+            self.commit_in_template().await.ok()
+        };
+        let committed = async {
+            tokio::select! {
+                result = usual => result,
+                Some(lsn) = fallback => Ok(lsn),
+            }
+        };
+        let result = tokio::time::timeout(deadline, Box::pin(committed))
+            .await
+            .map_err(|_| PgError::Deadline {
+                doing: DOING,
+                after: deadline,
+                why: "the server did not respond; it may be waiting for a synchronous standby".to_owned(),
+            })?;
+        session.close();
+        result
+    }
+
+    /// Avoids a catalog lock in the usual database. Creates no objects, which new databases would inherit.
+    async fn commit_in_template(&self) -> Result<Lsn, PgError> {
+        let session = &self.control().first_commit_fallback;
+        session.run(self, |open| commit(&mut open.session).boxed()).await
+    }
+}
+
+async fn record_and_commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, PgError> {
+    // Only restore drills read the sequences, so a lock or an event trigger must not keep clients waiting.
+    if let Err(error) = record(session, epoch).await {
+        tracing::warn!(%error, "could not record the epoch in the database");
+    }
+    commit(session).await
+}
+
+async fn commit(session: &mut Session) -> Result<Lsn, PgError> {
+    let begin = "BEGIN; SET LOCAL synchronous_commit = on; SELECT pg_logical_emit_message(true, 'pgctl', '')";
+    session.execute(DOING, begin, NO_TIMEOUT).await?;
+    session.take_warnings();
+    session.execute(DOING, "COMMIT", NO_TIMEOUT).await?;
+    let warnings = session.take_warnings();
+    if !warnings.is_empty() {
+        return Err(PgError::NotAcknowledged {
+            why: warnings.join("; "),
+        });
+    }
+    current_flush(session, DOING).await
+}
+
+async fn record(session: &Session, epoch: Epoch) -> Result<(), PgError> {
+    heartbeat::create_sequences(session).await?;
+    let set = format!(
+        "SET TRANSACTION READ WRITE; SET LOCAL synchronous_commit = off; \
+         SELECT setval('pgctl.epoch', {epoch}), setval('pgctl.epoch_unix_us', {NOW})"
+    );
+    session.execute(DOING, &set, NO_TIMEOUT).await
+}

@@ -1,0 +1,122 @@
+//! The two roles that the nodes use with each other.
+
+use crate::configuration::conf_text::{quote_name, sql_literal};
+use crate::configuration::hba::UPGRADE_ROLE;
+use crate::sql::session::Session;
+use crate::{Instance, PgError};
+use std::time::Duration;
+
+const DOING: &str = "create the roles for replication and rewind";
+const WITHIN: Duration = Duration::from_secs(5);
+/// What `pg_rewind` calls on its source.
+const REWIND_FUNCTIONS: [&str; 4] = [
+    "pg_ls_dir(text, boolean, boolean)",
+    "pg_stat_file(text, boolean)",
+    "pg_read_binary_file(text)",
+    "pg_read_binary_file(text, bigint, bigint, boolean)",
+];
+
+impl Instance {
+    /// On a primary: sees to it that both roles exist with their passwords and rights, and are no superusers. May be
+    /// repeated. The passwords never reach the server or its log: only their SCRAM verifiers do.
+    ///
+    /// # Errors
+    /// [`PgError::RoleIsSuperuser`] if a superuser of one of the names exists; otherwise when the server refuses.
+    pub async fn ensure_roles(&self) -> Result<(), PgError> {
+        let credentials = self.credentials();
+        // Not waiting for standbys: none may be able to connect before its role is there.
+        let settings = ["synchronous_commit=local"];
+        let session = self.session(&settings, WITHIN).await?;
+        let (replication, rewind) = (&credentials.replication_user, &credentials.rewind_user);
+        ensure_role(
+            &session,
+            replication,
+            "REPLICATION",
+            credentials.replication_password.expose(),
+            &self.config().superuser,
+        )
+        .await?;
+        if rewind != replication {
+            let password = credentials.rewind_password.expose();
+            ensure_role(&session, rewind, "", password, &self.config().superuser).await?;
+        }
+        let mut grants: Vec<String> = REWIND_FUNCTIONS
+            .iter()
+            .map(|function| format!("GRANT EXECUTE ON FUNCTION {function} TO {}", quote_name(rewind)))
+            .collect();
+        if self.major() >= 15 {
+            grants.push(format!("GRANT pg_checkpoint TO {}", quote_name(rewind)));
+        }
+        if self.major() >= 16 {
+            // A node comes back to the cluster also when clients have taken all other connections.
+            grants.push(format!(
+                "GRANT pg_use_reserved_connections TO {}",
+                quote_name(rewind)
+            ));
+        }
+        session.execute(DOING, &grants.join("; "), WITHIN).await
+    }
+
+    /// Puts the passwords that were set last into force: in the file that the walreceiver reads, and on a primary in the roles. A server
+    /// that does not run gets them when it is started.
+    ///
+    /// # Errors
+    /// When the server does not answer or refuses.
+    pub async fn take_up_credentials(&self) -> Result<(), PgError> {
+        let Some(conf) = self.last_conf().filter(|_| self.process().current().is_some()) else {
+            return Ok(());
+        };
+        self.reconfigure(&conf).await?;
+        let session = self.session(&[], WITHIN).await?;
+        let standby = session.text(DOING, "SELECT pg_is_in_recovery()", WITHIN).await?;
+        match standby.as_deref() {
+            Some("f") => self.ensure_roles().await,
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The SQL that makes the role of an upgrade, or gives it that password. The password itself never reaches the server.
+#[must_use]
+pub fn role_for_upgrades(password: &str) -> String {
+    let verifier = sql_literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));
+    // Settings of a role override those of a database, in replication workers too.
+    let overrides = [
+        "default_transaction_read_only = off",
+        "default_transaction_isolation = 'read committed'",
+        "statement_timeout = 0",
+        "idle_in_transaction_session_timeout = 0",
+    ];
+    let overrides = overrides
+        .map(|setting| format!("; ALTER ROLE {UPGRADE_ROLE} SET {setting}"))
+        .concat();
+    format!(
+        "DO $do$ BEGIN IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = '{UPGRADE_ROLE}') THEN \
+         CREATE ROLE {UPGRADE_ROLE}; END IF; END $do$; \
+         ALTER ROLE {UPGRADE_ROLE} WITH LOGIN SUPERUSER REPLICATION PASSWORD {verifier}{overrides}"
+    )
+}
+
+async fn ensure_role(
+    session: &Session,
+    name: &str,
+    rights: &str,
+    password: &str,
+    superuser: &str,
+) -> Result<(), PgError> {
+    let find = format!(
+        "SELECT rolsuper FROM pg_roles WHERE rolname = {}",
+        sql_literal(name)
+    );
+    let found = session.text(DOING, &find, WITHIN).await?;
+    if found.as_deref() == Some("t") || name == superuser {
+        return Err(PgError::RoleIsSuperuser {
+            role: name.to_owned(),
+        });
+    }
+    let verb = if found.is_some() { "ALTER" } else { "CREATE" };
+    let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
+    let (role, verifier) = (quote_name(name), sql_literal(&verifier));
+    let sql = format!("{verb} ROLE {role} WITH LOGIN {rights} PASSWORD {verifier}");
+    session.execute(DOING, &sql, WITHIN).await
+}

@@ -1,0 +1,227 @@
+//! An empty server of the same version, to try statements on. It listens on a socket in a folder of its own, and ends and
+//! vanishes with the value that stands for it.
+
+use crate::Instance;
+use crate::configuration::hba::SUPERUSER;
+use crate::sql::schema_server::not_opened;
+use crate::sql::session::Session;
+use agent_ports::{ScratchServer, SqlError, SqlRole, SqlSession};
+use futures::future::BoxFuture;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+const READY_WITHIN: Duration = Duration::from_secs(60);
+const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// Its port is only a part of its socket's name.
+const PORT: u16 = 5432;
+
+/// A running server and its folder.
+pub(crate) struct Scratch {
+    /// Before the folder, so that nothing runs in a folder that is being removed.
+    process: Postmaster,
+    _folder: Folder,
+    socket_dir: PathBuf,
+    rollout_role: Option<String>,
+}
+
+struct Postmaster(Child);
+
+impl Drop for Postmaster {
+    fn drop(&mut self) {
+        // An immediate shutdown: it takes its children with it, and keeps nothing.
+        let pid = i32::try_from(self.0.id()).map(nix::unistd::Pid::from_raw);
+        let told = pid.map(|pid| nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGQUIT));
+        if !matches!(told, Ok(Ok(()))) {
+            let _ = self.0.kill();
+        }
+        let _ = self.0.wait();
+    }
+}
+
+struct Folder(PathBuf);
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        if let Err(error) = os_account::managed::remove_dir_all(&self.0) {
+            tracing::warn!(folder = %self.0.display(), %error, "could not remove the scratch server's directory");
+        }
+    }
+}
+
+/// Makes and starts one.
+pub(crate) async fn start(instance: &Instance) -> Result<Scratch, String> {
+    let folder = tokio::task::spawn_blocking({
+        let instance = instance.clone();
+        move || folder(&instance)
+    });
+    let folder = folder.await.map_err(|error| error.to_string())??;
+    let data = folder.0.join("data");
+    let initdb = instance.binaries().program("initdb");
+    let mut command = instance.account().command(&initdb, |_| {});
+    command
+        .args([
+            "--username",
+            SUPERUSER,
+            "--auth=peer",
+            "--no-sync",
+            "--encoding=UTF8",
+            "--locale=C",
+        ])
+        .arg(format!("--pgdata={}", data.display()))
+        .current_dir(&folder.0)
+        .stdin(Stdio::null());
+    let made = tokio::process::Command::from(command)
+        .kill_on_drop(true)
+        .output()
+        .await
+        .map_err(|error| format!("could not start {}: {error}", initdb.display()))?;
+    if !made.status.success() {
+        let said = String::from_utf8_lossy(&made.stderr);
+        return Err(format!(
+            "initdb failed for the scratch server ({}): {}",
+            made.status,
+            said.trim()
+        ));
+    }
+    write_access(instance, &data)?;
+    let postgres = instance.binaries().program("postgres");
+    let mut command = instance.account().command(&postgres, |_| {});
+    command
+        .arg("-D")
+        .arg(&data)
+        .args([
+            "-F",
+            "-c",
+            "listen_addresses=",
+            "-c",
+            "autovacuum=off",
+            "-c",
+            "shared_buffers=16MB",
+        ])
+        .args([
+            "-c",
+            "max_connections=10",
+            "-c",
+            "wal_level=logical",
+            "-c",
+            "log_min_messages=fatal",
+        ])
+        .args(["-c", &format!("port={PORT}")])
+        .args(["-c", &format!("unix_socket_directories={}", folder.0.display())])
+        .current_dir(&folder.0)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    dies_with_the_agent(&mut command);
+    let process = command
+        .spawn()
+        .map_err(|error| format!("could not start {}: {error}", postgres.display()))?;
+    let scratch = Scratch {
+        process: Postmaster(process),
+        socket_dir: folder.0.clone(),
+        rollout_role: instance.config().rollout_role.clone(),
+        _folder: folder,
+    };
+    scratch.ready().await?;
+    Ok(scratch)
+}
+
+/// The kernel ends it with the agent: nobody else knows of it. To the kernel the parent is the thread that starts it, so that
+/// has to be one of the runtime's own, which last as long as the agent, and none of those that it lends for blocking work.
+#[allow(unsafe_code, reason = "the signal is asked for between fork and exec")]
+fn dies_with_the_agent(command: &mut std::process::Command) {
+    // SAFETY: between fork and exec this makes one system call and allocates nothing.
+    unsafe {
+        // Behind the change of user, which would take it back.
+        command.pre_exec(|| {
+            nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGQUIT).map_err(std::io::Error::from)
+        });
+    }
+}
+
+/// A folder of the server's user's, where paths of sockets are short. What an agent that died has left of one is removed.
+fn folder(instance: &Instance) -> Result<Folder, String> {
+    let name = format!("pgctl-scratch-{}", instance.config().port);
+    let path = std::env::temp_dir().join(name);
+    if path.symlink_metadata().is_ok() {
+        os_account::managed::remove_dir_all(&path).map_err(|error| {
+            format!(
+                "could not remove existing directory \"{}\": {error}",
+                path.display()
+            )
+        })?;
+    }
+    os_account::managed::create_dir(&path, 0o700)
+        .map_err(|error| format!("could not create directory \"{}\": {error}", path.display()))?;
+    Ok(Folder(path))
+}
+
+/// Lets the agent in, and nobody else who is not the server's own user.
+fn write_access(instance: &Instance, data: &Path) -> Result<(), String> {
+    let name = &instance.account().name;
+    for (file, text) in [
+        ("pg_hba.conf", "local all all peer map=pgctl\n".to_owned()),
+        (
+            "pg_ident.conf",
+            crate::configuration::hba::identities(
+                name,
+                SUPERUSER,
+                instance.config().rollout_role.as_deref(),
+                &[],
+            ),
+        ),
+    ] {
+        let path = data.join(file);
+        os_account::write(&path, text)
+            .map_err(|error| format!("could not write {}: {error}", path.display()))?;
+    }
+    Ok(())
+}
+
+impl Scratch {
+    async fn ready(&self) -> Result<(), String> {
+        let begun = Instant::now();
+        loop {
+            match self.connect(SqlRole::Agent, &[]).await {
+                Ok(_) => return Ok(()),
+                Err(error) if begun.elapsed() > READY_WITHIN => {
+                    return Err(format!("could not start the scratch server: {error}"));
+                }
+                Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
+            }
+        }
+    }
+
+    async fn connect(&self, role: SqlRole, settings: &[&str]) -> Result<Session, SqlError> {
+        let user = match (role, &self.rollout_role) {
+            (SqlRole::Rollout, Some(user)) => user.as_str(),
+            _ => SUPERUSER,
+        };
+        let mut target = pg_client::Target::socket(&self.socket_dir, PORT, user)
+            .with("dbname", "postgres")
+            .with_settings(settings);
+        if role == SqlRole::Rollout {
+            target = target.with_user_search_path();
+        }
+        let to = format!("the scratch server {}", self.process.0.id());
+        Session::open(&target, to, CONNECT_WITHIN)
+            .await
+            .map_err(|error| not_opened(&error))
+    }
+}
+
+impl ScratchServer for Scratch {
+    fn open<'a>(
+        &'a self,
+        role: SqlRole,
+        settings: &'a [&'a str],
+    ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
+        Box::pin(async move {
+            let session = self.connect(role, settings).await?;
+            Ok(Box::new(session) as Box<dyn SqlSession>)
+        })
+    }
+}

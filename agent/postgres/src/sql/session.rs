@@ -1,0 +1,439 @@
+//! SQL sessions whose every step has a deadline on our side: a hung server must cost an answer, never the agent.
+
+use crate::{Instance, PgError};
+use pg_client::{Target, text_rows};
+use std::future::Future;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::AbortHandle;
+use tokio_postgres::error::{DbError, SqlState};
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{AsyncMessage, Client, Row, Statement};
+
+const APPLICATION: &str = "pgctl-agent";
+/// The database that the agents keep their few objects in, unless it was renamed.
+const DATABASE: &str = "postgres";
+/// It is there on every server. `CREATE DATABASE` needs it for itself, so that nobody may stay in it.
+pub(crate) const TEMPLATE: &str = "template1";
+/// For work that its caller supervises in another way.
+pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+/// A login that waits for a lock occupies a backend even after its client has left, so the agent never leaves one, and
+/// starts no more than this many at a time in each database.
+const MAX_PENDING_LOGINS: usize = 3;
+
+/// One session. Dropping it closes the connection without a cancel request: a wait for a synchronous standby that
+/// was going on goes on in the server, and nothing is released early.
+pub struct Session {
+    client: Client,
+    notices: mpsc::UnboundedReceiver<DbError>,
+    connection: AbortHandle,
+    to: String,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.connection.abort();
+    }
+}
+
+impl Session {
+    /// Connects to `target` within `deadline`.
+    ///
+    /// # Errors
+    /// [`PgError::NotReady`] while the server starts or stops, [`PgError::Deadline`] where nobody answers,
+    /// [`PgError::Connect`] otherwise.
+    pub async fn open(target: &Target, to: String, deadline: Duration) -> Result<Session, PgError> {
+        Session::open_classifying(target, to, deadline, false).await
+    }
+
+    /// With `tls_error_is_answer`, a failed TLS negotiation counts as a login that the server rejected.
+    pub(crate) async fn open_classifying(
+        target: &Target,
+        to: String,
+        deadline: Duration,
+        tls_error_is_answer: bool,
+    ) -> Result<Session, PgError> {
+        let connecting = Box::pin(async {
+            let connection = target.connect().await.map_err(|error| error.last)?;
+            connection.into_driver().await
+        });
+        let (client, mut connection) = match tokio::time::timeout(deadline, connecting).await {
+            Ok(Ok(pair)) => pair,
+            Ok(Err(error)) if error.is_not_ready() => {
+                return Err(PgError::NotReady {
+                    to,
+                    why: error.to_string(),
+                });
+            }
+            Ok(Err(error)) => {
+                return Err(PgError::Connect {
+                    to,
+                    why: error.to_string(),
+                    answered: error.sqlstate().is_some()
+                        || (tls_error_is_answer && matches!(error, pg_client::Error::Tls(_))),
+                });
+            }
+            Err(_) => {
+                let why = format!("no response from {to}; the server may be hung");
+                return Err(PgError::Deadline {
+                    doing: "connect",
+                    after: deadline,
+                    why,
+                });
+            }
+        };
+        let (sender, notices) = mpsc::unbounded_channel();
+        let task = tokio::spawn(async move {
+            while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
+                if let AsyncMessage::Notice(notice) = message {
+                    // Nobody listens to the notices of a session that is being dropped.
+                    let _ = sender.send(notice);
+                }
+            }
+        });
+        Ok(Session {
+            client,
+            notices,
+            connection: task.abort_handle(),
+            to,
+        })
+    }
+
+    /// Whether the connection is known to have ended.
+    pub fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    /// Runs statements that give no rows.
+    pub async fn execute(&self, doing: &'static str, sql: &str, deadline: Duration) -> Result<(), PgError> {
+        self.bounded(doing, deadline, self.client.batch_execute(sql))
+            .await
+    }
+
+    /// The first column of the first row, as text; `None` without a row or for NULL.
+    pub async fn text(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        deadline: Duration,
+    ) -> Result<Option<String>, PgError> {
+        Ok(self
+            .rows(doing, sql, deadline)
+            .await?
+            .into_iter()
+            .next()
+            .and_then(|row| row.into_iter().next()?))
+    }
+
+    /// All rows, as text.
+    pub async fn rows(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        deadline: Duration,
+    ) -> Result<Vec<Vec<Option<String>>>, PgError> {
+        let messages = self
+            .bounded(doing, deadline, self.client.simple_query(sql))
+            .await?;
+        Ok(text_rows(messages))
+    }
+
+    pub async fn prepare(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        deadline: Duration,
+    ) -> Result<Statement, PgError> {
+        self.bounded(doing, deadline, self.client.prepare(sql)).await
+    }
+
+    pub async fn query_one(
+        &self,
+        doing: &'static str,
+        statement: &Statement,
+        parameters: &[&(dyn ToSql + Sync)],
+        deadline: Duration,
+    ) -> Result<Row, PgError> {
+        self.bounded(doing, deadline, self.client.query_one(statement, parameters))
+            .await
+    }
+
+    /// All rows, as text, as long as it takes; the server's own error.
+    pub async fn answer(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, tokio_postgres::Error> {
+        let messages = self.client.simple_query(sql).await?;
+        Ok(text_rows(messages))
+    }
+
+    /// Everything that the server has said of its own accord so far.
+    pub fn take_notices(&mut self) -> Vec<String> {
+        std::iter::from_fn(|| self.notices.try_recv().ok())
+            .map(|notice| format!("{}: {}", notice.severity(), notice.message()))
+            .collect()
+    }
+
+    /// The warnings that have come with the answers so far.
+    pub fn take_warnings(&mut self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        while let Ok(notice) = self.notices.try_recv() {
+            if notice.severity() == "WARNING" || notice.code().code().starts_with("01") {
+                warnings.push(notice.message().to_owned());
+            }
+        }
+        warnings
+    }
+
+    async fn bounded<T>(
+        &self,
+        doing: &'static str,
+        deadline: Duration,
+        answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    ) -> Result<T, PgError> {
+        match tokio::time::timeout(deadline, answer).await {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(error)) if error.is_closed() || error.code() == Some(&SqlState::ADMIN_SHUTDOWN) => {
+                Err(PgError::Connect {
+                    to: self.to.clone(),
+                    why: said(&error),
+                    answered: false,
+                })
+            }
+            Ok(Err(error)) => Err(PgError::Sql {
+                doing,
+                why: said(&error),
+            }),
+            Err(_) => Err(PgError::Deadline {
+                doing,
+                after: deadline,
+                why: "the server did not respond; it may be hung, or waiting for a lock or a standby"
+                    .to_owned(),
+            }),
+        }
+    }
+}
+
+/// What an error says, with the detail and the hint that the server gave.
+pub(crate) fn said(error: &tokio_postgres::Error) -> String {
+    let Some(answer) = error.as_db_error() else {
+        let cause = std::error::Error::source(error).map(|source| format!(": {source}"));
+        return format!("{error}{}", cause.unwrap_or_default());
+    };
+    let mut text = format!("{} (SQLSTATE {})", answer.message(), answer.code().code());
+    for more in [answer.detail(), answer.hint()].into_iter().flatten() {
+        text.push_str("; ");
+        text.push_str(more);
+    }
+    text
+}
+
+/// Whether the server is alive and merely full. That is no failure: the agent's kept session goes on.
+pub fn is_full(error: &PgError) -> bool {
+    matches!(error, PgError::Connect { why, .. } if why.contains(SqlState::TOO_MANY_CONNECTIONS.code()))
+}
+
+/// Whether the database is not there, or lets nobody in.
+fn is_without_database(error: &PgError) -> bool {
+    let codes = [
+        SqlState::INVALID_CATALOG_NAME,
+        SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
+    ];
+    matches!(error, PgError::Connect { why, answered: true, .. } if codes.iter().any(|code| why.contains(code.code())))
+}
+
+impl Instance {
+    /// Runs statements on a connection of their own and gives the rows as text, for diagnostics.
+    ///
+    /// # Errors
+    /// Where no session can be had, or the server refuses a statement or takes longer than a minute.
+    pub async fn run_sql(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
+        let session = self.session(&[], Duration::from_secs(2)).await?;
+        session
+            .rows("run a statement", sql, Duration::from_secs(60))
+            .await
+    }
+
+    /// Settings that would end, delay or change a session of the agent's by itself, turned off: somebody may have set them for
+    /// its role, its database or everybody. What a session asks for at its start goes before that.
+    pub(crate) fn untroubled(&self) -> Vec<&'static str> {
+        let mut startup = vec![
+            "statement_timeout=0",
+            "lock_timeout=0",
+            "idle_in_transaction_session_timeout=0",
+            "jit=off",
+            // A standby refuses to be asked in this mode.
+            "default_transaction_isolation=read committed",
+            "default_transaction_deferrable=off",
+            "local_preload_libraries=",
+        ];
+        if self.major() >= 14 {
+            startup.push("idle_session_timeout=0");
+        }
+        if self.major() >= 17 {
+            startup.push("transaction_timeout=0");
+        }
+        startup
+    }
+
+    /// A fresh session of the agent's over the unix socket, with more `settings` in its startup packet.
+    pub(crate) async fn session(&self, settings: &[&str], deadline: Duration) -> Result<Session, PgError> {
+        // Without a lock timeout, each statement that timed out here would leave its backend waiting.
+        let settings = [
+            &["default_transaction_read_only=off", "lock_timeout=4s"],
+            settings,
+        ]
+        .concat();
+        self.session_as_others(&settings, deadline).await
+    }
+
+    /// The same with one database, of whatever name.
+    pub(crate) async fn session_in(&self, database: &str, deadline: Duration) -> Result<Session, PgError> {
+        self.agent_session(database, &["default_transaction_read_only=off"], deadline)
+            .await
+    }
+
+    /// A superuser session in `database`, with more `settings` in its startup packet.
+    pub(crate) async fn agent_session(
+        &self,
+        database: &str,
+        settings: &[&str],
+        deadline: Duration,
+    ) -> Result<Session, PgError> {
+        let startup = [&self.startup(), settings].concat();
+        self.session_as(
+            &self.config().superuser,
+            database,
+            APPLICATION,
+            &startup,
+            deadline,
+        )
+        .await
+    }
+
+    fn startup(&self) -> Vec<&'static str> {
+        let mut startup = vec![
+            "role=none",
+            "session_preload_libraries=",
+            "search_path=pg_catalog",
+            "log_statement=none",
+            "log_min_duration_statement=-1",
+        ];
+        startup.extend(self.untroubled());
+        if self.major() >= 17 {
+            // One that fires at a login could refuse it.
+            startup.push("event_triggers=off");
+        }
+        startup
+    }
+
+    /// The same, which is read-only where those of clients are.
+    pub(crate) async fn session_as_others(
+        &self,
+        settings: &[&str],
+        deadline: Duration,
+    ) -> Result<Session, PgError> {
+        let startup = [&self.startup(), settings].concat();
+        let begun = Instant::now();
+        let superuser = &self.config().superuser;
+        let (database, left) = (self.database(), || deadline.saturating_sub(begun.elapsed()));
+        match self
+            .session_as(superuser, &database, APPLICATION, &startup, left())
+            .await
+        {
+            Err(error) if is_without_database(&error) => {
+                let found = self.find_database(&startup, left()).await?;
+                self.session_as(superuser, &found, APPLICATION, &startup, left())
+                    .await
+            }
+            session => session,
+        }
+    }
+
+    /// The database that the agents keep their few objects in.
+    pub(crate) fn database(&self) -> String {
+        let known = self
+            .memory()
+            .database
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        known.clone().unwrap_or_else(|| DATABASE.to_owned())
+    }
+
+    /// The oldest that is no template: that one was renamed, or is the next best.
+    async fn find_database(&self, startup: &[&str], deadline: Duration) -> Result<String, PgError> {
+        let doing = "find a database to use instead of \"postgres\"";
+        let superuser = &self.config().superuser;
+        let session = self
+            .session_as(superuser, TEMPLATE, APPLICATION, startup, deadline)
+            .await?;
+        let oldest =
+            "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid LIMIT 1";
+        let found = session
+            .text(doing, oldest, deadline)
+            .await?
+            .ok_or_else(|| PgError::Sql {
+                doing,
+                why: "only template databases exist; run CREATE DATABASE postgres".to_owned(),
+            })?;
+        tracing::warn!(
+            database = found,
+            "cannot connect to database \"postgres\"; using another database"
+        );
+        *self
+            .memory()
+            .database
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(found.clone());
+        Ok(found)
+    }
+
+    /// A session of some role with some database, with these settings in its startup packet.
+    pub(crate) async fn session_as(
+        &self,
+        role: &str,
+        database: &str,
+        application: &str,
+        settings: &[&str],
+        deadline: Duration,
+    ) -> Result<Session, PgError> {
+        let config = self.config();
+        // Rollouts keep the path of their role. All other callers pin it in `settings`.
+        let target = Target::socket(&config.socket_dir, config.port, role)
+            .with("dbname", database)
+            .with("application_name", application)
+            .with_user_search_path()
+            .with_settings(settings);
+        let to = config
+            .socket_dir
+            .join(format!(".s.PGSQL.{}", config.port))
+            .display()
+            .to_string();
+        let why = format!(
+            "no response from {to}; the server may be overloaded or hung, or a system catalog may be locked"
+        );
+        let permits = {
+            let mut logins = self
+                .memory()
+                .logins
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            let permits = logins.entry(database.to_owned());
+            Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(MAX_PENDING_LOGINS))))
+        };
+        let login = async {
+            let permit = permits.acquire_owned().await;
+            tokio::spawn(async move {
+                let _permit = permit;
+                Session::open(&target, to, NO_TIMEOUT).await
+            })
+            .await
+        };
+        match tokio::time::timeout(deadline, login).await {
+            Ok(Ok(session)) => session,
+            Ok(Err(_)) | Err(_) => Err(PgError::Deadline {
+                doing: "connect",
+                after: deadline,
+                why,
+            }),
+        }
+    }
+}

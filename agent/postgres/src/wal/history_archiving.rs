@@ -1,0 +1,275 @@
+//! Gets every timeline history file into an archive that the operator's `archive_command` manages.
+//!
+//! PostgreSQL archives only the history file that it wrote itself, and a restore stops at the first missing ID. So each
+//! primary queues the lower IDs for its archiver, after its own history file, which keeps a real timeline last.
+//!
+//! The archive cannot be inspected, and many commands fail on a file that is there already, which would block archiving
+//! forever. Therefore the highest completed timeline is recorded in the database, where the next primary finds it, and
+//! a rejected file is taken out of the queue and offered again later.
+
+use crate::configuration::conf_text::{quote_name, sql_literal};
+use crate::sql::session::Session;
+use crate::wal::history_files::{is_placeholder, status_path};
+use crate::{Instance, PgError, data_directory::durable_file, wal::wal_files};
+use agent_core::pg::TimelineId;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+const DOING: &str = "archive the timeline history files";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_POLL: Duration = Duration::from_millis(20);
+const LONGEST_POLL: Duration = Duration::from_secs(1);
+/// A setting of the replication role: `SYSTEM_ID/TIMELINE`. Unlike a table, it appears in no publication.
+const RECORD: &str = "pgctl.history_archived";
+/// A file is assumed to be in the archive after this many rejections, with other files accepted between them.
+const MAX_REJECTIONS: u32 = 3;
+/// When a rejected file is offered again although the archiver has accepted nothing since.
+const RETRY_IDLE: Duration = Duration::from_secs(60);
+
+/// A reading of `pg_stat_archiver`.
+#[derive(Debug, Clone, Copy, Default)]
+struct Archiver {
+    archived: u64,
+    failed: u64,
+    /// The timeline whose history file failed last, if the last failure was of a history file.
+    last_failed: Option<TimelineId>,
+}
+
+/// The progress of one history file.
+#[derive(Debug, Default)]
+struct Offer {
+    /// While the file is queued: the archiver's failure count when it was queued.
+    queued: Option<u64>,
+    /// The time of the last rejection, and the archiver's success count then.
+    rejected: Option<(Instant, u64)>,
+    rejections: u32,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Wait,
+    Queue,
+    Withdraw,
+    Archived,
+    AssumeArchived,
+}
+
+impl Offer {
+    /// `ready`: the file's `.ready` status file exists.
+    fn advance(&mut self, timeline: TimelineId, ready: bool, archiver: Archiver, now: Instant) -> Step {
+        let works = self
+            .rejected
+            .is_none_or(|(_, archived)| archived != archiver.archived);
+        match self.queued {
+            Some(_) if !ready => Step::Archived,
+            Some(failed) if failed != archiver.failed && archiver.last_failed == Some(timeline) => {
+                self.queued = None;
+                self.rejections += u32::from(works);
+                self.rejected = Some((now, archiver.archived));
+                Step::Withdraw
+            }
+            None if works && self.rejections >= MAX_REJECTIONS => Step::AssumeArchived,
+            None if works || self.rejected.is_some_and(|(at, _)| now >= at + RETRY_IDLE) => {
+                self.queued = Some(archiver.failed);
+                Step::Queue
+            }
+            _ => Step::Wait,
+        }
+    }
+}
+
+impl Instance {
+    /// On the primary of timeline `current`: returns once the external archive has a history file for every lower ID.
+    /// `first` is the timeline from which on pgctl has chosen the IDs.
+    ///
+    /// # Errors
+    /// The server stops or does not answer, or `pg_wal` cannot be written. The call can be repeated.
+    pub async fn archive_history_files(&self, first: TimelineId, current: TimelineId) -> Result<(), PgError> {
+        if self.config().wal_commands.is_some() {
+            return Ok(());
+        }
+        let session = self.session(&["synchronous_commit=local"], SQL_TIMEOUT).await?;
+        if session
+            .text(DOING, "SHOW archive_mode", SQL_TIMEOUT)
+            .await?
+            .as_deref()
+            == Some("off")
+        {
+            return Ok(());
+        }
+        let system = self.off_thread(Instance::existing_control).await?.file.system_id;
+        let role = self.credentials().replication_user;
+        let sql = format!(
+            "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
+             WHERE rolname = {} AND starts_with(setting, '{RECORD}={system}/')",
+            sql_literal(&role)
+        );
+        let recorded = session.text(DOING, &sql, SQL_TIMEOUT).await?;
+        let recorded = recorded.and_then(|id| id.parse().ok()).map(TimelineId);
+        let mut offers = self
+            .off_thread(move |this| this.prepare_offers(first, recorded, current))
+            .await?;
+        let mut pause = FIRST_POLL;
+        while !offers.is_empty() {
+            tokio::time::sleep(pause).await;
+            pause = (pause + FIRST_POLL).min(LONGEST_POLL);
+            let archiver = read_archiver(&session).await?;
+            offers = self
+                .off_thread(move |this| this.advance_offers(offers, current, archiver))
+                .await?;
+        }
+        let sql = format!(
+            "ALTER ROLE {} SET {RECORD} = '{system}/{current}'",
+            quote_name(&role)
+        );
+        session.execute(DOING, &sql, SQL_TIMEOUT).await
+    }
+
+    /// Lists the history files that the archive may lack, and writes the placeholders among them.
+    fn prepare_offers(
+        &self,
+        first: TimelineId,
+        recorded: Option<TimelineId>,
+        current: TimelineId,
+    ) -> Result<BTreeMap<TimelineId, Offer>, PgError> {
+        let data_dir = &self.config().data_dir;
+        let history = wal_files::history(data_dir, current)?;
+        let (mut offers, mut placeholders) = (BTreeMap::new(), Vec::new());
+        for timeline in (2..current.0).map(TimelineId) {
+            // An earlier run may have left a file in the queue that another primary has archived since.
+            let was_queued = self.withdraw(timeline)?;
+            if Some(timeline) <= recorded {
+                continue;
+            }
+            let exists = wal_files::history_path(data_dir, timeline).exists();
+            // A node that was cloned lacks the older files.
+            let skipped = !exists && timeline > first && history.end_of(timeline).is_none();
+            if skipped || is_placeholder(data_dir, timeline) {
+                placeholders.push(timeline);
+                offers.insert(timeline, Offer::default());
+            } else if exists && (was_queued || timeline > first) {
+                // The primary of that timeline may have failed before it had archived its history.
+                offers.insert(timeline, Offer::default());
+            }
+        }
+        self.write_placeholders(placeholders.into_iter())?;
+        Ok(offers)
+    }
+
+    /// Takes the next step for each file, and returns those that are not archived yet.
+    fn advance_offers(
+        &self,
+        offers: BTreeMap<TimelineId, Offer>,
+        current: TimelineId,
+        archiver: Archiver,
+    ) -> Result<BTreeMap<TimelineId, Offer>, PgError> {
+        let status = |timeline, status| status_path(&self.config().data_dir, timeline, status);
+        if status(current, "ready").exists() {
+            return Ok(offers);
+        }
+        let (mut left, mut wake) = (BTreeMap::new(), false);
+        for (timeline, mut offer) in offers {
+            let ready = status(timeline, "ready");
+            match offer.advance(timeline, ready.exists(), archiver, Instant::now()) {
+                Step::Archived => continue,
+                Step::AssumeArchived => {
+                    tracing::warn!(
+                        "archive_command accepts other files but rejects \"{:08X}.history\"; check that the archive already has this file",
+                        timeline.0
+                    );
+                    continue;
+                }
+                Step::Queue => {
+                    durable_file::remove(&status(timeline, "done"))?;
+                    wake |= durable_file::replace_at_once(&ready, "", 0o600)?;
+                }
+                Step::Withdraw => wake |= self.withdraw(timeline)?,
+                Step::Wait => {}
+            }
+            left.insert(timeline, offer);
+        }
+        if wake {
+            self.wake_archiver();
+        }
+        Ok(left)
+    }
+
+    /// Takes a history file out of the archiver's queue; true if it was queued.
+    fn withdraw(&self, timeline: TimelineId) -> Result<bool, PgError> {
+        let [ready, done] =
+            ["ready", "done"].map(|status| status_path(&self.config().data_dir, timeline, status));
+        match os_account::rename(&ready, done) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(PgError::file("rename", &ready)(error)),
+        }
+    }
+
+    /// Without a signal, the archiver scans its queue once a minute.
+    fn wake_archiver(&self) {
+        for process in self.target().processes().unwrap_or_default() {
+            if process.is_the_servers_own() && process.title().contains(": archiver") {
+                // An archiver that has just exited is restarted and scans the queue anyway.
+                let _ = kill(Pid::from_raw(process.pid), Signal::SIGUSR1);
+            }
+        }
+    }
+}
+
+async fn read_archiver(session: &Session) -> Result<Archiver, PgError> {
+    let sql = "SELECT archived_count, failed_count, last_failed_wal FROM pg_stat_archiver";
+    let rows = session.rows(DOING, sql, SQL_TIMEOUT).await?;
+    let column = |at: usize| rows.first()?.get(at)?.as_deref();
+    let parse = || {
+        let history = column(2).and_then(|name| name.strip_suffix(".history"));
+        Some(Archiver {
+            archived: column(0)?.parse().ok()?,
+            failed: column(1)?.parse().ok()?,
+            last_failed: history.and_then(crate::sql::status_query::timeline_of_walfile),
+        })
+    };
+    parse().ok_or_else(|| PgError::Sql {
+        doing: DOING,
+        why: "unexpected content of pg_stat_archiver".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SIX: TimelineId = TimelineId(6);
+
+    fn reject(offer: &mut Offer, archiver: &mut Archiver, now: Instant) {
+        assert_eq!(offer.advance(SIX, false, *archiver, now), Step::Queue);
+        assert_eq!(offer.advance(SIX, true, *archiver, now), Step::Wait);
+        archiver.failed += 1;
+        archiver.last_failed = Some(SIX);
+        assert_eq!(offer.advance(SIX, true, *archiver, now), Step::Withdraw);
+        assert_eq!(offer.advance(SIX, false, *archiver, now), Step::Wait);
+    }
+
+    #[test]
+    fn an_archive_outage_of_any_length_is_not_mistaken_for_a_duplicate() {
+        let (mut offer, mut archiver, mut now) = (Offer::default(), Archiver::default(), Instant::now());
+        for _ in 0..100 {
+            reject(&mut offer, &mut archiver, now);
+            now += RETRY_IDLE;
+        }
+        archiver.archived += 1;
+        assert_eq!(offer.advance(SIX, false, archiver, now), Step::Queue);
+        assert_eq!(offer.advance(SIX, false, archiver, now), Step::Archived);
+    }
+
+    #[test]
+    fn a_file_that_a_working_archive_keeps_rejecting_is_assumed_to_be_there() {
+        let (mut offer, mut archiver, now) = (Offer::default(), Archiver::default(), Instant::now());
+        for _ in 0..MAX_REJECTIONS {
+            reject(&mut offer, &mut archiver, now);
+            archiver.archived += 1;
+        }
+        assert_eq!(offer.advance(SIX, false, archiver, now), Step::AssumeArchived);
+    }
+}

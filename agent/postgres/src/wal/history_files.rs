@@ -1,0 +1,122 @@
+//! Placeholder history files for the timeline IDs that promotions skip.
+//!
+//! PostgreSQL finds the latest timeline by asking for one history file after another until one is missing. So every ID
+//! below the current timeline needs a file, and the highest file must describe a real timeline.
+
+use crate::{
+    Instance, PgError, ServerConf, data_directory::control_file, data_directory::data_mark,
+    data_directory::durable_file, wal::wal_files,
+};
+use agent_core::pg::{TimelineHistory, TimelineId};
+use std::path::{Path, PathBuf};
+
+/// Whether the history file of `timeline` exists and is a placeholder.
+pub(crate) fn is_placeholder(data_dir: &Path, timeline: TimelineId) -> bool {
+    timeline.0 > 1 && wal_files::history(data_dir, timeline).is_ok_and(|history| history.switches.is_empty())
+}
+
+/// The archiver's status file for the history of `timeline`; `status` is `ready` or `done`.
+pub(crate) fn status_path(data_dir: &Path, timeline: TimelineId, status: &str) -> PathBuf {
+    wal_files::folder(data_dir).join(format!("archive_status/{:08X}.history.{status}", timeline.0))
+}
+
+/// Whether `timeline` is newer than this data directory and forked off before its position. A server that selects it
+/// as the latest timeline refuses to start.
+fn is_unreachable(data_dir: &Path, timeline: TimelineId) -> bool {
+    let (Ok(Some(control)), Ok(history)) = (
+        control_file::read(data_dir),
+        wal_files::history(data_dir, timeline),
+    ) else {
+        return false;
+    };
+    let own = control.file.newest_timeline();
+    let reached = control.file.checkpoint.max(control.file.min_recovery);
+    timeline > own && history.end_of(own) < Some(reached) && !data_dir.join("backup_label").exists()
+}
+
+/// Removes placeholders that no real timeline follows. An interrupted promotion or WAL receiver leaves them, and a
+/// starting server would choose the last one as its recovery target and never become consistent.
+///
+/// Also renames trailing history files of unreachable timelines, which a server may have fetched from a shared archive.
+pub(crate) fn remove_trailing_placeholders(data_dir: &Path) -> Result<(), PgError> {
+    while let Some(last) = data_mark::newest_timeline(data_dir) {
+        let path = wal_files::history_path(data_dir, last);
+        if !is_placeholder(data_dir, last) {
+            if !is_unreachable(data_dir, last) {
+                break;
+            }
+            os_account::rename(&path, path.with_extension("unreachable"))
+                .map_err(PgError::file("rename", &path))?;
+            tracing::warn!(
+                timeline = last.0,
+                "renamed the history file of a timeline that this server cannot follow"
+            );
+        }
+        for status in ["ready", "done"] {
+            durable_file::remove(&status_path(data_dir, last, status))?;
+        }
+        durable_file::remove(&path)?;
+    }
+    Ok(())
+}
+
+impl Instance {
+    /// The operator's `restore_command`, restricted to WAL segments. Any promoted copy of the cluster can add a timeline
+    /// to a shared archive, and a standby would follow it. The WAL receiver fetches the upstream's history files instead.
+    ///
+    /// A standby cluster is exempt: while its source is unreachable, only the archive has the source's new timelines.
+    ///
+    /// PostgreSQL shuts down if the command dies of a signal. The outer shell reports SIGKILL as a missing file instead, so
+    /// that a pledge can interrupt a slow command.
+    pub(crate) fn standby_restore_command(&self, conf: &ServerConf) -> Option<String> {
+        let command = self.said(conf).remove("restore_command")?;
+        let filter = match &conf.upstream {
+            Some(upstream) if upstream.outside => "",
+            _ => "case %f in *.history) exit 1;; esac; ",
+        };
+        (conf.recovery.is_none() && !command.trim().is_empty()).then(|| {
+            let command = pg_quote::shell_word(&command);
+            format!("{filter}/bin/sh -c {command}; status=$?; [ $status = 137 ] && exit 1; exit $status")
+        })
+    }
+
+    /// Durably writes a placeholder for each of `timelines`.
+    pub(crate) fn write_placeholders(
+        &self,
+        timelines: impl Iterator<Item = TimelineId>,
+    ) -> Result<(), PgError> {
+        let content = match self.config().wal_commands {
+            // Released agents keep only this form out of their repositories.
+            Some(_) => TimelineHistory::OF_NOBODY,
+            None => TimelineHistory::PORTABLE_PLACEHOLDER,
+        };
+        let path = |timeline| wal_files::history_path(&self.config().data_dir, timeline);
+        durable_file::replace_all(&timelines.map(path).collect::<Vec<_>>(), content, 0o600)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_placeholders_above_the_last_real_timeline_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(wal_files::folder(dir.path())).unwrap();
+        let path = |id| wal_files::history_path(dir.path(), TimelineId(id));
+        let (old, new) = (TimelineHistory::OF_NOBODY, TimelineHistory::PORTABLE_PLACEHOLDER);
+        for (id, content) in [
+            (3, old),
+            (4, new),
+            (5, "1\t0/10\tx\n"),
+            (6, old),
+            (7, new),
+            (8, ""),
+        ] {
+            std::fs::write(path(id), content).unwrap();
+        }
+        remove_trailing_placeholders(dir.path()).unwrap();
+        let left: Vec<u32> = (1..10).filter(|id| path(*id).exists()).collect();
+        assert_eq!(left, [3, 4, 5]);
+    }
+}

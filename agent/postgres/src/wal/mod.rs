@@ -1,0 +1,8 @@
+//! The files in `pg_wal`.
+
+pub(crate) mod history_archiving;
+pub(crate) mod history_files;
+pub(crate) mod wal_backlog;
+pub(crate) mod wal_cleanup;
+pub(crate) mod wal_files;
+pub(crate) mod wal_place;

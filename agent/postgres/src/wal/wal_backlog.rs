@@ -1,0 +1,299 @@
+//! Runs `archive_command` for segments that the server does not archive: it is stopped, or it is a former primary
+//! with `archive_mode = on`.
+
+use crate::configuration::conf::setting_lines;
+use crate::server::lifecycle::STANDBY_SIGNAL;
+use crate::{Instance, PgError, wal::wal_files};
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+/// For one segment. A killed command can leave a partial file in the archive, so the limit is generous.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// A pass continues after a failure, because many commands reject a file that is already in the archive.
+const MAX_FAILURES: usize = 3;
+const POLL: Duration = Duration::from_millis(5);
+
+/// Kills a command's process group when dropped, so that an abandoned command does not keep reading `pg_wal`.
+struct KillOnDrop(Option<u32>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // The command may have just exited.
+            let _ = killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL);
+        }
+    }
+}
+
+/// Which segments the agent may archive.
+#[derive(Debug, Clone)]
+pub struct Backlog {
+    /// The history of the running primary, if that is another node.
+    pub history: Option<TimelineHistory>,
+    /// The timelines on which this node was the primary.
+    pub own_timelines: Vec<TimelineId>,
+    /// On a full volume: the position before which only archiving retains WAL.
+    pub removable_before: Option<Lsn>,
+}
+
+impl Backlog {
+    /// `always`: `archive_mode` is `always`, so every node archives every segment when its server runs.
+    fn includes(&self, timeline: TimelineId, end: Lsn, always: bool) -> bool {
+        let frees_space = Some(end) <= self.removable_before;
+        // pg_rewind copies the primary's status files. A duplicate could block that primary's archiver forever.
+        let responsible = if always {
+            frees_space
+        } else {
+            self.own_timelines.contains(&timeline)
+        };
+        // Without a primary the next fork is unknown, but it cannot precede WAL that the running members have.
+        responsible
+            && self
+                .history
+                .as_ref()
+                .map_or(frees_space, |history| Some(end) <= history.end_of(timeline))
+    }
+}
+
+/// A complete WAL segment.
+pub(crate) struct Segment {
+    pub name: String,
+    pub timeline: TimelineId,
+    pub end: Lsn,
+}
+
+impl Segment {
+    pub(crate) fn status_path(&self, data_dir: &Path, suffix: &str) -> PathBuf {
+        wal_files::folder(data_dir).join(format!("archive_status/{}{suffix}", self.name))
+    }
+}
+
+/// The file names in `directory`, sorted.
+pub(crate) fn file_names(directory: &Path) -> Result<Vec<String>, PgError> {
+    let list = || -> io::Result<Vec<String>> {
+        std::fs::read_dir(directory)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
+    };
+    let mut names = list().map_err(PgError::file("read directory", directory))?;
+    names.sort();
+    Ok(names)
+}
+
+/// The segments whose status file ends in `suffix`, oldest first.
+pub(crate) fn segments(data_dir: &Path, suffix: &str, size: u64) -> Result<Vec<Segment>, PgError> {
+    let names = file_names(&wal_files::folder(data_dir).join("archive_status"))?;
+    let found = names.iter().filter_map(|name| {
+        let name = name.strip_suffix(suffix)?;
+        let (timeline, start) = wal_files::parse_segment_name(name, size)?;
+        Some(Segment {
+            name: name.to_owned(),
+            timeline,
+            end: Lsn(start.0.checked_add(size)?),
+        })
+    });
+    Ok(found.collect())
+}
+
+/// The settings in the server's configuration files.
+pub(crate) fn file_settings(data_dir: &Path) -> BTreeMap<String, String> {
+    ["postgresql.conf", "postgresql.auto.conf"]
+        .into_iter()
+        .flat_map(|name| setting_lines(&data_dir.join(name)))
+        .map(|line| (line.name, line.value))
+        .collect()
+}
+
+/// Whether a restartpoint could recycle a segment that the agent is archiving. Unless `archive_mode` is `always`, a
+/// standby ignores `.ready` files, and its WAL receiver then overwrites the file that the command has open.
+pub(crate) fn has_unprotected_backlog(data_dir: &Path) -> bool {
+    let is_waiting = |name: &String| {
+        name.strip_suffix(".ready")
+            .is_some_and(|segment| segment.len() == 24)
+    };
+    let names = file_names(&wal_files::folder(data_dir).join("archive_status"));
+    names.is_ok_and(|names| names.iter().any(is_waiting))
+        && file_settings(data_dir)
+            .get("archive_mode")
+            .is_some_and(|mode| !mode.eq_ignore_ascii_case("always"))
+}
+
+/// Replaces the placeholders of an `archive_command`.
+fn expand(command: &str, name: &str) -> String {
+    let path = format!("pg_wal/{name}");
+    let parts = command
+        .split("%%")
+        .map(|part| part.replace("%p", &path).replace("%f", name));
+    parts.collect::<Vec<_>>().join("%")
+}
+
+impl Instance {
+    /// Archives the waiting segments that `backlog` includes, unless the server's archiver is responsible for them.
+    ///
+    /// # Errors
+    /// `archive_command` fails, or `pg_wal` is inaccessible. The call can be repeated.
+    pub async fn archive_backlog(&self, backlog: &Backlog) -> Result<(), PgError> {
+        let waiting = self
+            .off_thread(|this| segments(this.data_dir(), ".ready", this.existing_control()?.segment_size))
+            .await?;
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        let settings = self.off_thread(|this| Ok(file_settings(this.data_dir()))).await?;
+        let setting = |name: &str| settings.get(name).map_or("", |value| value.trim());
+        let always = match setting("archive_mode").to_ascii_lowercase().as_str() {
+            "always" => true,
+            "on" | "true" | "yes" | "1" => false,
+            _ => return Ok(()),
+        };
+        let command = setting("archive_command");
+        if command.is_empty() || !setting("archive_library").is_empty() {
+            return Ok(());
+        }
+        let mut failures = Vec::new();
+        for segment in waiting {
+            if !backlog.includes(segment.timeline, segment.end, always) {
+                continue;
+            }
+            match self.archive_segment(command, &segment, always).await {
+                Ok(()) => {}
+                Err(error @ PgError::Deadline { .. }) => return Err(error),
+                Err(error) => failures.push(error),
+            }
+            if failures.len() >= MAX_FAILURES {
+                break;
+            }
+        }
+        failures.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    async fn archive_segment(&self, command: &str, segment: &Segment, always: bool) -> Result<(), PgError> {
+        let [ready, done] = [".ready", ".done"].map(|suffix| segment.status_path(self.data_dir(), suffix));
+        let required = [
+            ready.clone(),
+            wal_files::folder(self.data_dir()).join(&segment.name),
+        ];
+        let due = self.off_thread(move |this| {
+            let has_archiver =
+                this.process().pid().is_some() && (always || !this.data_dir().join(STANDBY_SIGNAL).exists());
+            Ok(!has_archiver && this.job().is_none() && required.iter().all(|path| path.exists()))
+        });
+        if !due.await? {
+            return Ok(());
+        }
+        self.run_archive_command(command, &segment.name).await?;
+        self.off_thread(move |_| match os_account::rename(&ready, &done) {
+            Err(error) if !done.exists() => Err(PgError::file("rename", &ready)(error)),
+            _ => crate::data_directory::durable_file::sync_parent(&done),
+        })
+        .await?;
+        tracing::info!(
+            file = segment.name,
+            "archived a WAL segment on behalf of the server"
+        );
+        Ok(())
+    }
+
+    async fn run_archive_command(&self, template: &str, name: &str) -> Result<(), PgError> {
+        let failed = |source: io::Error| PgError::Process {
+            action: format!("run archive_command for WAL segment \"{name}\""),
+            source,
+        };
+        let mut command = tokio::process::Command::from(self.account().command(Path::new("/bin/sh"), |_| {}));
+        command
+            .arg("-c")
+            .arg(expand(template, name))
+            .current_dir(self.data_dir())
+            .envs(self.account().environment.variables())
+            .env("PGDATA", self.data_dir())
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        // Changing into the data directory blocks on a stalled disk.
+        let child = self
+            .off_thread(move |_| Ok(command.spawn()))
+            .await?
+            .map_err(failed)?;
+        let mut group = KillOnDrop(child.id());
+        // pg_rewind truncates and rewrites segments in place.
+        let rewinding = async {
+            while self.job() != Some("rewind") {
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        let finished = tokio::select! {
+            finished = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()) => finished,
+            () = rewinding => return Err(failed(io::Error::other("interrupted by a rewind"))),
+        };
+        let Ok(output) = finished else {
+            return Err(PgError::Deadline {
+                doing: "run archive_command",
+                after: COMMAND_TIMEOUT,
+                why: format!("the command for WAL segment \"{name}\" was killed"),
+            });
+        };
+        let output = output.map_err(failed)?;
+        group.0.take();
+        if output.status.success() {
+            return Ok(());
+        }
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let last_line = stderr.trim().lines().next_back().unwrap_or("no error output");
+        Err(failed(io::Error::other(format!(
+            "{last_line} ({})",
+            output.status
+        ))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholders_are_expanded_as_postgresql_does() {
+        assert_eq!(expand("cp %p /%%f/%%%f", "A"), "cp pg_wal/A /%f/%A");
+    }
+
+    #[test]
+    fn waiting_segments_need_protection_unless_the_standby_archives() {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir_all(dir.path().join("pg_wal/archive_status")).expect("directories");
+        for (name, content, expected) in [
+            ("postgresql.conf", "archive_mode = on\n", false),
+            ("pg_wal/archive_status/00000002.history.ready", "", false),
+            ("pg_wal/archive_status/000000020000000000000001.ready", "", true),
+            ("postgresql.conf", "archive_mode = always\n", false),
+        ] {
+            std::fs::write(dir.path().join(name), content).expect("a file");
+            assert_eq!(has_unprotected_backlog(dir.path()), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn only_own_segments_before_the_fork_are_archived() {
+        let (own, next) = (TimelineId(5), TimelineId(9));
+        let mut backlog = Backlog {
+            history: TimelineHistory::parse(next, "5\t0/30\tx\n"),
+            own_timelines: vec![own],
+            removable_before: None,
+        };
+        assert!(backlog.includes(own, Lsn(0x30), false));
+        assert!(!backlog.includes(own, Lsn(0x40), false), "diverged");
+        assert!(!backlog.includes(next, Lsn(0x40), false), "the primary's");
+        backlog.history = None;
+        assert!(!backlog.includes(own, Lsn(0x10), false), "unknown fork");
+        backlog.removable_before = Some(Lsn(0x10));
+        for always in [false, true] {
+            assert!(backlog.includes(own, Lsn(0x10), always));
+            assert!(!backlog.includes(own, Lsn(0x20), always));
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Removes archived WAL by the rules of a checkpoint, which a server on a full volume cannot complete.
+
+use crate::configuration::owned_settings::{RELOADS_RESTORE_COMMAND, same_value};
+use crate::wal::wal_backlog::{file_names, file_settings, segments};
+use crate::{Instance, PgError, data_directory::control_file, data_directory::durable_file, wal::wal_files};
+use agent_core::pg::{ControlFile, Lsn};
+use std::collections::BTreeMap;
+
+/// `restart_lsn` in a replication slot's state file, at the same offset in PostgreSQL 13 to 18. It is zero if the slot
+/// retains no WAL. The next field marks an invalidated slot, which retains none.
+fn restart_lsn(state: &[u8]) -> Option<Lsn> {
+    let checksum = u32::from_ne_bytes(state.get(4..8)?.try_into().ok()?);
+    let lsn = u64::from_ne_bytes(state.get(96..104)?.try_into().ok()?);
+    let invalidated = state.get(104..108)? != [0; 4];
+    (checksum == crc32c::crc32c(state.get(8..)?)).then_some(Lsn(if invalidated { 0 } else { lsn }))
+}
+
+/// The end position in the name of a WAL summary file.
+fn summary_end(name: &str) -> Option<Lsn> {
+    u64::from_str_radix(name.strip_suffix(".summary")?.get(24..)?, 16)
+        .ok()
+        .map(Lsn)
+}
+
+impl Instance {
+    /// Whether standbys that are configured like this node can restore the segments that it has marked as archived.
+    /// Unless `archive_mode` is `always`, a standby marks segments without archiving them.
+    ///
+    /// # Errors
+    /// The data directory is inaccessible.
+    pub async fn archive_serves_standbys(&self, was_primary: bool) -> Result<bool, PgError> {
+        self.off_thread(move |this| {
+            if this.config().wal_commands.is_some() {
+                return Ok(this.major() >= RELOADS_RESTORE_COMMAND);
+            }
+            let archives = file_settings(this.data_dir())
+                .get("archive_mode")
+                .is_some_and(|mode| {
+                    mode.eq_ignore_ascii_case("always") || (was_primary && same_value("on", mode))
+                });
+            let restore = match this.last_conf() {
+                Some(conf) => this.said(&conf).remove("restore_command"),
+                None => this.last_operators().parameters.remove("restore_command"),
+            };
+            Ok(archives && restore.is_some_and(|command| !command.trim().is_empty()))
+        })
+        .await
+    }
+
+    /// The position before which neither recovery, `wal_keep_size`, a replication slot nor the WAL summarizer needs
+    /// WAL; `None` if that is unknown. `members` has the other members' control files by slot name, because a stopped
+    /// server's slots do not advance. The slots in `ignored` retain nothing.
+    ///
+    /// # Errors
+    /// The data directory is inaccessible.
+    pub async fn wal_horizon(
+        &self,
+        members: BTreeMap<String, ControlFile>,
+        ignored: Vec<String>,
+    ) -> Result<Option<Lsn>, PgError> {
+        self.off_thread(move |this| this.read_wal_horizon(&members, &ignored))
+            .await
+    }
+
+    fn read_wal_horizon(
+        &self,
+        members: &BTreeMap<String, ControlFile>,
+        ignored: &[String],
+    ) -> Result<Option<Lsn>, PgError> {
+        let data_dir = self.data_dir();
+        // Recovery then starts at the label's checkpoint, not at the control file's.
+        let label = data_dir.join("backup_label");
+        if label.try_exists().map_err(PgError::file("access", &label))? {
+            return Ok(None);
+        }
+        let control = self.existing_control()?;
+        // A power failure must not bring back an earlier redo position.
+        let path = control_file::path_in(data_dir);
+        os_account::open(&path)
+            .and_then(|file| file.sync_all())
+            .map_err(PgError::file("flush", &path))?;
+
+        let settings = file_settings(data_dir);
+        let mut end = control.file.checkpoint;
+        for suffix in [".ready", ".done"] {
+            let complete = segments(data_dir, suffix, control.segment_size)?;
+            end = complete.iter().fold(end, |end, segment| end.max(segment.end));
+        }
+        let keep_mib = settings
+            .get("wal_keep_size")
+            .and_then(|size| size.strip_suffix("MB")?.parse::<u64>().ok());
+        // `None` sorts first, so one unknown requirement retains all WAL.
+        let mut horizon = keep_mib
+            .map(|mib| Lsn(end.0.saturating_sub(mib.saturating_mul(1 << 20))))
+            .min(Some(control.file.redo));
+
+        if self.major() >= 17
+            && settings
+                .get("summarize_wal")
+                .is_some_and(|value| !same_value("off", value))
+        {
+            let names = file_names(&wal_files::folder(data_dir).join("summaries"))?;
+            horizon = horizon.min(names.iter().rev().find_map(|name| summary_end(name)));
+        }
+
+        let history = wal_files::history(data_dir, control.file.newest_timeline()).ok();
+        let slots = data_dir.join("pg_replslot");
+        for name in file_names(&slots)? {
+            // The server discards a slot whose creation or removal was interrupted.
+            if name.ends_with(".tmp") || ignored.contains(&name) {
+                continue;
+            }
+            let path = slots.join(&name).join("state");
+            let restart = restart_lsn(&os_account::read(&path).map_err(PgError::file("read", &path))?);
+            let member = members.get(&name).filter(|member| {
+                let fork = history
+                    .as_ref()
+                    .and_then(|history| history.end_of(member.timeline));
+                member.system_id == control.file.system_id && Some(member.checkpoint) < fork
+            });
+            // Zero means that the slot reserves no WAL.
+            if restart != Some(Lsn(0)) {
+                horizon = horizon.min(restart.max(member.map(|member| member.redo)));
+            }
+        }
+        Ok(horizon)
+    }
+
+    /// Removes the archived segments before [`Instance::wal_horizon`], and returns their number. The server may be running.
+    ///
+    /// # Errors
+    /// The data directory is inaccessible.
+    pub async fn remove_archived_wal(
+        &self,
+        members: BTreeMap<String, ControlFile>,
+        ignored: Vec<String>,
+    ) -> Result<usize, PgError> {
+        self.off_thread(move |this| {
+            let data_dir = this.data_dir();
+            let horizon = this.read_wal_horizon(&members, &ignored)?;
+            let mut removed = 0;
+            for segment in segments(data_dir, ".done", this.existing_control()?.segment_size)? {
+                if this.job().is_some() {
+                    break;
+                }
+                // Strictly before: a reader that starts at a segment boundary may open the preceding segment.
+                if Some(segment.end) < horizon {
+                    durable_file::remove(&wal_files::folder(data_dir).join(&segment.name))?;
+                    durable_file::remove(&segment.status_path(data_dir, ".done"))?;
+                    removed += 1;
+                }
+            }
+            Ok(removed)
+        })
+        .await
+    }
+}

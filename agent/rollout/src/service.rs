@@ -1,0 +1,328 @@
+//! Rollouts for `pgctl`.
+
+use super::sql::Db;
+use super::{convert, janitor, schema, trace, versions};
+use agent_core::cluster::{Command, Rejected, RolloutAct, RolloutPhase, RolloutStep, Rollouts};
+use agent_core::ids::RequestId;
+use agent_ports::refusal::{refuse, request_id};
+use agent_ports::wall_time::stamp;
+use agent_ports::{ProposeError, SchemaServer, SqlError, SqlRole};
+use proto::rollout as wire;
+use proto::rollout::rollout_server::{Rollout as Wire, RolloutServer};
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::{Code, Request, Response, Status};
+
+const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+/// How long an answer waits for this node to catch up with what it has just committed.
+const SEEN_WITHIN: Duration = Duration::from_secs(5);
+
+/// Answers `pgctl`, on any node.
+pub struct RolloutService {
+    rollouts: Arc<super::Rollouts>,
+}
+
+impl RolloutService {
+    /// The service over this node's rollouts, as tonic's router takes it.
+    #[must_use]
+    pub fn server(rollouts: Arc<super::Rollouts>) -> RolloutServer<RolloutService> {
+        RolloutServer::new(RolloutService { rollouts })
+    }
+
+    fn server_here(&self) -> Result<&Arc<dyn SchemaServer>, Status> {
+        self.rollouts.server.as_ref().ok_or_else(|| {
+            // Another agent is asked then.
+            refuse(
+                Code::Unavailable,
+                "witness",
+                "this node is a witness and has no PostgreSQL server",
+                "Connect to the agent of a data node.",
+            )
+        })
+    }
+
+    fn node_name(&self) -> String {
+        let state = self.rollouts.consensus.state();
+        state.name_of(self.rollouts.consensus.node_id())
+    }
+
+    fn permitted(&self) -> Result<(), Status> {
+        if self.server_here()?.rollout_role().is_some() {
+            return Ok(());
+        }
+        Err(refuse(
+            Code::FailedPrecondition,
+            "no-rollout-role",
+            format!(
+                "node \"{}\" has no role configured for schema changes",
+                self.node_name()
+            ),
+            "Set rollout.role in node.toml on every node (docs/config.md), then restart the agents.",
+        ))
+    }
+
+    async fn propose(&self, request: Option<RequestId>, act: RolloutAct) -> Result<(), Status> {
+        let command = Command::Rollout {
+            request,
+            act: Box::new(act),
+            at: stamp(),
+        };
+        let answer = self.rollouts.consensus.propose(command, PROPOSE_WITHIN).await;
+        answer.map(drop).map_err(of_propose)
+    }
+
+    /// Waits until this node has what was just committed: a follower is a moment behind, and would tell of what was before.
+    async fn seen_here(&self, there: impl Fn(&Rollouts) -> bool) {
+        let mut states = self.rollouts.consensus.watch();
+        let seen = states.wait_for(|state| there(&state.rollouts));
+        // Behind for longer, it tells what it knows.
+        let _ = tokio::time::timeout(SEEN_WITHIN, seen).await;
+    }
+
+    fn status(&self) -> wire::Status {
+        let state = self.rollouts.consensus.state();
+        let rollout = state.rollouts.current.as_ref();
+        let holder = state.holder.and_then(|holder| state.members.get(&holder));
+        let here = state.holder == Some(self.rollouts.consensus.node_id());
+        wire::Status {
+            rollout: rollout.map(convert::rollout),
+            executor: holder.map(|member| member.peer.clone()).unwrap_or_default(),
+            live: rollout
+                .filter(|_| here)
+                .and_then(|rollout| convert::live(rollout, &self.rollouts.live.borrow())),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Wire for RolloutService {
+    async fn schema(
+        &self,
+        request: Request<wire::SchemaRequest>,
+    ) -> Result<Response<wire::SchemaReply>, Status> {
+        let database = request.into_inner().database;
+        let server = self.server_here()?;
+        // Names of tables and columns are told to those only who may change them.
+        self.permitted()?;
+        let reply = schema::of(server.as_ref(), &database, self.node_name()).await;
+        reply.map(Response::new).map_err(of_sql)
+    }
+
+    async fn trace(
+        &self,
+        request: Request<wire::TraceRequest>,
+    ) -> Result<Response<wire::TraceReply>, Status> {
+        let wire::TraceRequest { database, steps } = request.into_inner();
+        let server = self.server_here()?;
+        self.permitted()?;
+        let steps: Result<Vec<RolloutStep>, String> = steps.into_iter().map(convert::step).collect();
+        let steps = steps.map_err(|why| refuse(Code::InvalidArgument, "bad-rollout", why, ""))?;
+        let _one_at_a_time = self.rollouts.scratch.lock().await;
+        let traced = trace::of(server.as_ref(), &database, &steps)
+            .await
+            .map_err(|why| {
+                refuse(
+                    Code::FailedPrecondition,
+                    "no-trace",
+                    why,
+                    "Use --no-trace to plan from the SQL text and the system catalogs only.",
+                )
+            })?;
+        Ok(Response::new(wire::TraceReply {
+            node: self.node_name(),
+            server_version: server.server_version(),
+            steps: traced,
+        }))
+    }
+
+    async fn start(&self, request: Request<wire::StartRequest>) -> Result<Response<wire::Status>, Status> {
+        let wire::StartRequest { request, plan } = request.into_inner();
+        let request = request_id(request)?;
+        self.permitted()?;
+        let plan = convert::plan(plan.unwrap_or_default())
+            .map_err(|why| refuse(Code::InvalidArgument, "bad-rollout", why, ""))?;
+        self.propose(Some(request.clone()), RolloutAct::Start { plan })
+            .await?;
+        let begun = |rollouts: &Rollouts| {
+            rollouts.current.as_ref().is_some_and(|it| it.id == request)
+                || rollouts.past.iter().any(|it| it.id == request)
+        };
+        self.seen_here(begun).await;
+        Ok(Response::new(self.status()))
+    }
+
+    async fn get_status(&self, _: Request<wire::StatusRequest>) -> Result<Response<wire::Status>, Status> {
+        Ok(Response::new(self.status()))
+    }
+
+    async fn direct(&self, request: Request<wire::DirectRequest>) -> Result<Response<wire::Status>, Status> {
+        let wire::DirectRequest { request, order, undo } = request.into_inner();
+        let request = request_id(request)?;
+        let current = self
+            .rollouts
+            .consensus
+            .state()
+            .rollouts
+            .current
+            .as_ref()
+            .map(|it| it.id.clone());
+        let Some(id) = current else {
+            return Err(refuse(
+                Code::FailedPrecondition,
+                "no-such-rollout",
+                "there is no rollout",
+                "Start a rollout with `pgctl ddl apply`.",
+            ));
+        };
+        let act = match order.as_str() {
+            "pause" => RolloutAct::Pause { id: id.clone() },
+            "resume" => RolloutAct::Resume { id: id.clone() },
+            "abort" => RolloutAct::Abort { id: id.clone(), undo },
+            other => {
+                let message = format!("unrecognized action {other:?}: expected pause, resume or abort");
+                return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
+            }
+        };
+        let ordered = |rollouts: &Rollouts| {
+            let now = rollouts.current.as_ref().map(|it| (it.id == id, it.phase));
+            !matches!(
+                (order.as_str(), now),
+                ("pause" | "abort", Some((true, RolloutPhase::Running)))
+                    | (
+                        "resume" | "abort",
+                        Some((true, RolloutPhase::Paused | RolloutPhase::Failed))
+                    )
+            )
+        };
+        self.propose(Some(request), act).await?;
+        self.seen_here(ordered).await;
+        Ok(Response::new(self.status()))
+    }
+
+    async fn history(
+        &self,
+        _: Request<wire::HistoryRequest>,
+    ) -> Result<Response<wire::HistoryReply>, Status> {
+        let state = self.rollouts.consensus.state();
+        Ok(Response::new(wire::HistoryReply {
+            rollouts: state.rollouts.past.iter().map(convert::past).collect(),
+        }))
+    }
+
+    async fn versions(
+        &self,
+        request: Request<wire::VersionsRequest>,
+    ) -> Result<Response<wire::VersionsReply>, Status> {
+        let wire::VersionsRequest { database, tables } = request.into_inner();
+        let server = self.server_here()?.as_ref();
+        self.permitted()?;
+        let reply = versions::of(server, &database, &tables, self.node_name()).await;
+        reply.map(Response::new).map_err(of_sql)
+    }
+
+    async fn janitor(
+        &self,
+        request: Request<wire::JanitorRequest>,
+    ) -> Result<Response<wire::JanitorReply>, Status> {
+        let wire::JanitorRequest { database, repair } = request.into_inner();
+        let server = self.server_here()?.as_ref();
+        self.permitted()?;
+        let agent = Db::open(server, &database, SqlRole::Agent, &[])
+            .await
+            .map_err(of_sql)?;
+        let mut leftovers = janitor::look(&agent).await.map_err(of_sql)?;
+        if repair {
+            self.may_repair()?;
+            let worker = Db::open(server, &database, SqlRole::Rollout, &["synchronous_commit=local"]).await;
+            let worker = worker.map_err(of_sql)?;
+            janitor::repair(&worker, &agent, &mut leftovers)
+                .await
+                .map_err(of_sql)?;
+        }
+        Ok(Response::new(wire::JanitorReply {
+            node: self.node_name(),
+            leftovers,
+        }))
+    }
+}
+
+impl RolloutService {
+    fn may_repair(&self) -> Result<(), Status> {
+        let state = self.rollouts.consensus.state();
+        if (self.rollouts.writable)() != Some(state.epoch) {
+            return Err(refuse(
+                Code::Unavailable,
+                "not-the-primary",
+                format!("node \"{}\" is not the primary", self.node_name()),
+                "Connect to the primary's agent.",
+            ));
+        }
+        let busy = state
+            .rollouts
+            .current
+            .as_ref()
+            .filter(|rollout| !rollout.phase.ended());
+        match busy {
+            Some(rollout) => Err(refuse(
+                Code::FailedPrecondition,
+                "rollout-under-way",
+                format!(
+                    "rollout \"{}\" has not finished (state: {})",
+                    rollout.plan.name,
+                    rollout.phase.name()
+                ),
+                "Wait for the rollout or run `pgctl ddl abort`. Objects that it is still building can look like leftovers.",
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn of_sql(error: SqlError) -> Status {
+    match error.code.as_deref() {
+        Some("3D000") => refuse(
+            Code::FailedPrecondition,
+            "no-such-database",
+            error.message,
+            "Specify an existing database with --database.",
+        ),
+        Some(_) => refuse(
+            Code::FailedPrecondition,
+            "refused-by-the-server",
+            error.message,
+            "",
+        ),
+        None => refuse(
+            Code::Unavailable,
+            "no-server",
+            error.message,
+            "Use `pgctl list` to find a node with a running server.",
+        ),
+    }
+}
+
+fn of_propose(error: ProposeError) -> Status {
+    match error {
+        ProposeError::Rejected(Rejected::Conflict { id, message }) => refuse(
+            Code::FailedPrecondition,
+            &id,
+            message,
+            "Check `pgctl ddl status`.",
+        ),
+        ProposeError::Rejected(rejected) => {
+            refuse(Code::FailedPrecondition, "refused", rejected.to_string(), "")
+        }
+        ProposeError::Unknown { .. } => refuse(
+            Code::Unknown,
+            "outcome-unknown",
+            error.to_string(),
+            "Check `pgctl ddl status`. It is safe to retry with the same request ID.",
+        ),
+        ProposeError::NoLeader { .. } | ProposeError::Stopped { .. } => refuse(
+            Code::Unavailable,
+            "no-raft-leader",
+            error.to_string(),
+            "A majority of the agents must be running and able to reach each other. Check `pgctl status` on each node.",
+        ),
+    }
+}
