@@ -1,5 +1,6 @@
 //! Compiles the `.proto` files with protox, a compiler in pure Rust, so that no `protoc` needs to be installed.
 
+mod build_enums;
 mod build_requests;
 mod build_version;
 
@@ -10,6 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/control.proto",
         "proto/supervision.proto",
         "proto/archive.proto",
+        "proto/procedure.proto",
         "proto/rollout.proto",
         "proto/upgrade.proto",
     ];
@@ -31,12 +33,34 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     }
     build_requests::emit(&arms)?;
-    tonic_prost_build::configure()
+    let pool = protox::prost_reflect::DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
+    let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out.join("enums.rs"), build_enums::code(&pool)?)?;
+    // Reflection keeps the descriptors in memory, so they are embedded without comments and internal protocols.
+    let mut public = descriptors.clone();
+    public
+        .file
+        .retain(|file| !["peer.proto", "supervision.proto"].contains(&file.name()));
+    public
+        .file
+        .iter_mut()
+        .for_each(|file| file.source_code_info = None);
+    std::fs::write(
+        out.join("descriptors.bin"),
+        protox::prost::Message::encode_to_vec(&public),
+    )?;
+    let attributes = build_enums::attributes(&pool).into_iter();
+    attributes
+        .fold(tonic_prost_build::configure(), |builder, (field, attribute)| {
+            builder.field_attribute(field, attribute)
+        })
+        .codec_path("crate::codec::Codec")
         // The generated `connect` methods skip TLS. Channels come from `trust::Connector`.
         .build_transport(false)
         // `pgctl -o json` prints these messages as they are, in an order that never changes.
         .type_attribute(".pgctl.control.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".pgctl.archive.v1", "#[derive(serde::Serialize)]")
+        .type_attribute(".pgctl.procedure.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".pgctl.rollout.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".pgctl.upgrade.v1", "#[derive(serde::Serialize)]")
         .btree_map(".pgctl.control.v1")

@@ -1,7 +1,7 @@
 //! Generates `decode_request`, so that size limits and the audit log cover each new RPC automatically.
 
 /// The packages whose RPCs users call.
-const MODULES: [&str; 4] = ["control", "archive", "rollout", "upgrade"];
+const MODULES: [&str; 5] = ["control", "archive", "procedure", "rollout", "upgrade"];
 
 /// The match arm for one RPC, or `None` in a package that only agents use. `input` is a full protobuf type name.
 pub fn arm(path: &str, input: &str, streams: bool) -> Option<String> {

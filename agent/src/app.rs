@@ -148,6 +148,9 @@ impl Agent<'_> {
         let rolling = Late::new(room.waiting_for());
         let upgrading = Late::new(room.waiting_for());
         let admitting = Late::new(room.waiting_for());
+        let procedures = Late::new(room.waiting_for());
+        let (reflection, older_reflection) =
+            agent_api::reflection::services().context("could not set up gRPC reflection")?;
         let visits = Arc::new(
             Visits::new(
                 &self.config.node.state_dir,
@@ -165,6 +168,9 @@ impl Agent<'_> {
             .add_service(Authorised::new(archiving.clone(), &visits))
             .add_service(Authorised::new(rolling.clone(), &visits))
             .add_service(Authorised::new(upgrading.clone(), &visits))
+            .add_service(Authorised::new(procedures.clone(), &visits))
+            .add_service(Authorised::new(reflection, &visits))
+            .add_service(Authorised::new(older_reflection, &visits))
             .add_service(Authorised::new(admitting.clone(), &visits));
         let trust = self.connector.trust.clone();
         let incoming = let_in(tokio::net::TcpListener::from_std(peer)?, trust.clone());
@@ -202,9 +208,6 @@ impl Agent<'_> {
         tracing::info!(node = %consensus.node_id(), incarnation = self.incarnation, "node is a member of the cluster");
         let archive =
             self.start_archive(server.as_ref().map(|(instance, _)| instance), &consensus, &lease)?;
-        let told = archive
-            .as_ref()
-            .map(|archive| archive.take_duties(&consensus, self.incarnation));
         let restores = archive.clone();
         archiving.open(ArchiveServer::new(ArchiveService::new(
             archive,
@@ -213,6 +216,9 @@ impl Agent<'_> {
         let node = self.start_driver(clock, consensus, lease, server, guards, health, &stop, &mut tasks);
         // Set once, here.
         let _ = running.node.set(node.clone());
+        let told = restores
+            .as_ref()
+            .map(|archive| archive.take_duties(&node.consensus, self.incarnation, &node.meters));
         let rollouts = rollouts(&node);
         rolling.open(RolloutService::server(rollouts.clone()));
         run_task(&mut tasks, rollouts.run(stop.clone()));
@@ -240,6 +246,10 @@ impl Agent<'_> {
             node.clone(),
             coordinator.clone(),
         )));
+        procedures.open(agent_api::ProcedureService::server(
+            node.consensus.clone(),
+            overview.clone(),
+        ));
         control.open(ControlServer::new(ControlService::new(
             node.consensus.clone(),
             overview,
@@ -335,6 +345,7 @@ impl Agent<'_> {
             connector: self.connector.clone(),
             file: self.file.clone(),
             writable: writable(node),
+            meters: node.meters.clone(),
             reports: {
                 let node = node.clone();
                 Box::new(move || node.reports.view())
@@ -538,7 +549,12 @@ fn rollouts(node: &Arc<Node>) -> Arc<Rollouts> {
         .server
         .as_ref()
         .map(|server| Arc::new(server.instance.clone()) as Arc<dyn SchemaServer>);
-    Rollouts::new(node.consensus.clone(), server, writable(node))
+    Rollouts::new(
+        node.consensus.clone(),
+        server,
+        writable(node),
+        node.meters.clone(),
+    )
 }
 
 /// The epoch under which this node's server takes writes at the moment of the question.

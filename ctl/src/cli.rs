@@ -2,9 +2,9 @@
 
 use crate::commands::{
     access, audit, backup, completions, config, context, ddl, doctor, dsn, dump, events, explain, failover,
-    fence, generate, history, import, list, maintenance, member, pause, ping, psql, publication, reinit,
-    reload, repo, restart, restore, resume, role, secret, site, status, subscription, switchover, top,
-    topology, unfence, upgrade, version, wal,
+    fence, generate, history, import, list, maintenance, member, pause, ping, procedure, psql, publication,
+    reinit, reload, repo, restart, restore, resume, role, secret, site, status, subscription, switchover,
+    top, topology, unfence, upgrade, version, wal,
 };
 use crate::failure::{EXIT_CODES, Failure};
 use crate::output::Format;
@@ -60,6 +60,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("reload", "Reload the PostgreSQL configuration"),
             ("restart", "Perform a rolling restart of PostgreSQL"),
             ("reinit", "Reinitialize the data directory of a standby"),
+            ("procedure", "List, watch, pause or cancel long operations"),
             ("upgrade", "Upgrade PostgreSQL to a new major version"),
             (
                 "import",
@@ -196,6 +197,7 @@ pub enum Command {
     Restart(restart::Args),
     Reload(reload::Args),
     Reinit(reinit::Args),
+    Procedure(procedure::Args),
     Fence(fence::Args),
     Unfence(unfence::Args),
     Explain(explain::Args),

@@ -1,5 +1,13 @@
 //! pgctl's wire formats: `peer` between agents, `control` between `pgctl` and an agent.
 
+mod codec;
+mod enums;
+
+pub use enums::{FillEnums, Named};
+
+/// The encoded `FileDescriptorSet` of the services that users call.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
 /// The text of `--version`: `0.3.0 (1a2b3c4d5)` in a release build whose commit is known, otherwise `0.3.0`.
 /// For display only. Agents exchange and store the plain package version.
 pub const VERSION: &str = env!("BUILD_VERSION");
@@ -29,6 +37,11 @@ pub mod rollout {
     tonic::include_proto!("pgctl.rollout.v1");
 }
 
+/// Long operations of every kind.
+pub mod procedure {
+    tonic::include_proto!("pgctl.procedure.v1");
+}
+
 /// Major upgrades.
 pub mod upgrade {
     tonic::include_proto!("pgctl.upgrade.v1");
@@ -41,11 +54,13 @@ pub struct DecodedRequest {
     pub streams: bool,
 }
 
-fn decode<M: prost::Message + Default + serde::Serialize>(
+fn decode<M: prost::Message + FillEnums + Default + serde::Serialize>(
     message: &[u8],
     streams: bool,
 ) -> Option<DecodedRequest> {
-    let fields = serde_json::to_value(M::decode(message).ok()?).ok()?;
+    let mut message = M::decode(message).ok()?;
+    message.fill_enums();
+    let fields = serde_json::to_value(message).ok()?;
     Some(DecodedRequest { fields, streams })
 }
 

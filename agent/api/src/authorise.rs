@@ -1,6 +1,7 @@
 //! Checks the credential, role and size of each request, and writes its audit record.
 
 use super::audit_log::{AuditRecord, STARTED};
+use super::reflection::is_reflection;
 use super::refusal::refuse;
 use super::visits::{Told, Visits};
 use super::{arguments, revocation};
@@ -77,6 +78,18 @@ where
         let mut service = std::mem::replace(&mut self.service, spare);
         let visits = self.visits.clone();
         Box::pin(async move {
+            if is_reflection(service_and_method(request.uri().path()).0) {
+                // The request is a stream, so its body cannot be read in advance.
+                let permitted = match may(visitor.caller.role, Role::Viewer) {
+                    true => visits.verify(&visitor.caller),
+                    false => Err(refusal(&visitor, Role::Viewer, "ServerReflectionInfo")),
+                };
+                if let Err(status) = permitted {
+                    return Ok(status.into_http());
+                }
+                let response = service.call(request).await?;
+                return Ok(response.map(|body| revocation::while_valid(body, visits, visitor.caller, false)));
+            }
             let (request, call) = match admit(visits, visitor, request).await {
                 Ok(admitted) => admitted,
                 Err(status) => return Ok(status.into_http()),
@@ -209,9 +222,13 @@ fn may(role: Role, needed: Role) -> bool {
     }
 }
 
+fn service_and_method(path: &str) -> (&str, &str) {
+    path.trim_start_matches('/').rsplit_once('/').unwrap_or_default()
+}
+
 /// The role that a call needs, and the call's own name. What is not listed is for agents alone.
 fn needed(path: &str) -> (Role, String) {
-    let (service, method) = path.trim_start_matches('/').rsplit_once('/').unwrap_or_default();
+    let (service, method) = service_and_method(path);
     let role = match (service, method) {
         ("pgctl.control.v1.Control", "Join") => Role::Joiner,
         (
@@ -228,6 +245,7 @@ fn needed(path: &str) -> (Role, String) {
             | "GetServerAuthorities",
         )
         | ("pgctl.archive.v1.Archive", "Status" | "Schedule")
+        | ("pgctl.procedure.v1.Procedures", "List" | "Get" | "Watch" | "PlanRestart")
         | ("pgctl.rollout.v1.Rollout", "GetStatus" | "History")
         | ("pgctl.upgrade.v1.Upgrade", "GetStatus") => Role::Viewer,
         (
@@ -236,6 +254,8 @@ fn needed(path: &str) -> (Role, String) {
             | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew",
         )
         | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CreateDump")
+        // The service requires an administrator for the kinds that only an administrator can start.
+        | ("pgctl.procedure.v1.Procedures", "Pause" | "Resume" | "Cancel")
         | ("pgctl.rollout.v1.Rollout", "Schema" | "Versions")
         | ("pgctl.upgrade.v1.Upgrade", "Plan" | "Compare") => Role::Operator,
         (
@@ -286,7 +306,7 @@ mod tests {
             calls(&std::fs::read_to_string(path).expect("a definition"))
         };
         let among_agents = ["SwitchWal", "FetchWal", "Admit"];
-        for path in ["control", "archive", "rollout", "upgrade"]
+        for path in ["control", "archive", "procedure", "rollout", "upgrade"]
             .into_iter()
             .flat_map(proto)
         {

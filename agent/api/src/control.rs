@@ -547,14 +547,7 @@ impl Control for ControlService {
         &self,
         request: Request<wire::CopyAnewRequest>,
     ) -> Result<Response<wire::Change>, Status> {
-        let wire::CopyAnewRequest {
-            request,
-            name,
-            delete_old_data,
-        } = request.into_inner();
-        request_id(request)?;
-        own_server::check(self.consensus.as_ref(), &name, "reinitialize its data directory")?;
-        own_server::done("not-copied", &name, self.server.copy_anew(delete_old_data).await)
+        own_server::reinit(self, request.into_inner()).await
     }
 
     async fn direct_site(

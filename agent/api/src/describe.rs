@@ -67,6 +67,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
             to: name(running.to),
             phase: phase_name(running.phase).to_owned(),
             since_unix_ms: running.since.0,
+            ..Default::default()
         }),
         last_switchover: state
             .last_switchover
@@ -217,6 +218,7 @@ impl Facts<'_> {
                 let current = report.progress?.settings_version >= Some(self.state.settings.version);
                 Some(current || member.kind == MemberKind::Witness)
             }),
+            ..Default::default()
         }
     }
 }
@@ -254,6 +256,7 @@ fn sync_set(state: &ClusterState) -> wire::SyncSet {
             .unwrap_or_default(),
         changing: state.sync_unsettled(),
         degraded: state.settings.sync_mode != SyncMode::Async && required < state.standbys_wanted(),
+        ..Default::default()
     }
 }
 
@@ -282,6 +285,7 @@ fn epoch_record(record: &EpochRecord) -> wire::EpochRecord {
                 at_unix_ms: proof.at.0,
             })
             .collect(),
+        ..Default::default()
     }
 }
 
@@ -294,6 +298,7 @@ fn fence_layer(layer: &FenceLayer) -> wire::FenceLayer {
     wire::FenceLayer {
         state: state.to_owned(),
         detail: layer.detail.clone(),
+        ..Default::default()
     }
 }
 
@@ -308,6 +313,7 @@ fn watchdog(report: &WatchdogReport) -> wire::WatchdogState {
         required: report.required,
         timeout_s: report.timeout_s,
         detail: report.detail.clone(),
+        ..Default::default()
     }
 }
 

@@ -17,7 +17,9 @@ mod fence;
 pub mod http;
 mod listen;
 mod own_server;
+mod procedures;
 mod progress;
+pub mod reflection;
 mod refusal;
 mod restarts;
 mod revocation;
@@ -37,6 +39,7 @@ mod http_tests;
 pub use authorise::Authorised;
 pub use deferred_service::Late;
 pub use listen::{BindError, listen, take_over};
+pub use procedures::ProcedureService;
 pub use visits::Visits;
 
 use std::time::Duration;

@@ -1,8 +1,12 @@
 //! What `pgctl` orders of one server, which only the agent beside it can do.
 
-use super::admit::member;
+use super::admit::{earlier, member};
+use super::control_service::ControlService;
 use super::refusal;
+use agent_core::cluster::{Command, PROCEDURE_LEVEL, ProcedureAct};
 use agent_ports::Consensus;
+use agent_ports::refusal::request_id;
+use agent_ports::wall_time::stamp;
 use proto::control as wire;
 use tonic::{Response, Status};
 
@@ -19,6 +23,49 @@ pub(super) fn check(consensus: &dyn Consensus, name: &str, what: &str) -> Result
         format!("only the agent of node \"{name}\" can {what}"),
         &format!("Retry with \"--endpoint {}\".", peer.unwrap_or_default()),
     ))
+}
+
+/// Starts the reinitialization of this agent's standby.
+pub(super) async fn reinit(
+    service: &ControlService,
+    asked: wire::CopyAnewRequest,
+) -> Result<Response<wire::Change>, Status> {
+    let wire::CopyAnewRequest {
+        request,
+        name,
+        delete_old_data,
+    } = asked;
+    let request = request_id(request)?;
+    check(
+        service.consensus.as_ref(),
+        &name,
+        "reinitialize its data directory",
+    )?;
+    let state = service.consensus.state();
+    if earlier(&state, &request)?.is_some() {
+        return Ok(Response::new(wire::Change { changed: true }));
+    }
+    let accepted = done(
+        "not-copied",
+        &name,
+        service.server.check_reinit(delete_old_data).await,
+    )?;
+    if state.level < PROCEDURE_LEVEL {
+        service.server.reinit_unrecorded(state.epoch, delete_old_data);
+        return Ok(accepted);
+    }
+    let act = Box::new(ProcedureAct::RequestReinit {
+        node: service.consensus.node_id(),
+        delete_old_data,
+    });
+    service
+        .propose(Command::Procedure {
+            request: Some(request),
+            act,
+            at: stamp(),
+        })
+        .await?;
+    Ok(accepted)
 }
 
 pub(super) fn done(

@@ -171,6 +171,7 @@ async fn tell_stages(
             message: stage.message,
             elapsed_ms,
             outcome,
+            ..Default::default()
         };
         if tell.send(Ok(progress)).await.is_err() || ended {
             return;

@@ -2,7 +2,7 @@
 
 use super::admit::{earlier, member};
 use super::refusal;
-use agent_core::cluster::{ClusterState, Command, Procedure, RestartAct};
+use agent_core::cluster::{ClusterState, Command, ProcedureKind, RestartAct};
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
 use proto::control as wire;
@@ -25,7 +25,7 @@ pub(super) fn command(
         let nodes: BTreeSet<_> = nodes.collect::<Result<_, Status>>()?;
         if asked.due_unix_ms == 0 && earlier(state, &request)?.is_none() {
             state
-                .may_start(Procedure::Restart)
+                .may_start(ProcedureKind::Restart)
                 .map_err(refusal::of_rejection)?;
         }
         RestartAct::Order {

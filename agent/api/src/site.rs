@@ -251,5 +251,6 @@ pub(super) fn describe(state: &ClusterState, view: &ClusterView) -> Option<wire:
             .map(|standby| standby.position.lsn.to_string())
             .unwrap_or_default(),
         replay_age_ms: lead.and_then(|standby| standby.replay_age_ms),
+        ..Default::default()
     })
 }

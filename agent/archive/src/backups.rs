@@ -3,6 +3,7 @@
 use super::Archive;
 use super::awaited_wal::{self, Awaited};
 use super::increments::{self, Base, Extent};
+use agent_core::cluster::{DutyKind, ProcedureKind, WorkUnit};
 use agent_core::units::Size;
 use agent_ports::ArchiveStream;
 use agent_ports::SourceFacts;
@@ -69,6 +70,7 @@ pub(super) struct Claimed {
     pub earlier: Vec<String>,
     pub extent: Extent,
     pub seal: Seal,
+    pub meters: agent_runner::Meters,
 }
 
 /// Takes a backup that the cluster has ordered; says what came of it. Dropping it breaks it off.
@@ -264,6 +266,10 @@ impl Job {
             if told.elapsed() >= TELL {
                 told = Instant::now();
                 let done = writer.progress();
+                if let Some(claimed) = &self.claimed {
+                    let kind = ProcedureKind::Job(DutyKind::Backup);
+                    claimed.meters.update(kind, WorkUnit::Bytes, done.bytes, None);
+                }
                 self.tell(|progress| {
                     progress.bytes = done.bytes;
                     progress.stored_bytes = done.stored_bytes;

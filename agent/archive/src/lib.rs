@@ -246,6 +246,7 @@ impl Archive {
         self: &Arc<Self>,
         consensus: &Arc<dyn Consensus>,
         incarnation: u64,
+        meters: &agent_runner::Meters,
     ) -> watch::Receiver<ArchiveReport> {
         if let Some(runtime) = self.runtime.handle() {
             runtime.spawn(report::run(Arc::downgrade(self)));
@@ -256,8 +257,17 @@ impl Archive {
             ));
             let at_its_end = recovering::tell_of_the_end(Arc::downgrade(self), Arc::clone(consensus));
             runtime.spawn(at_its_end);
-            let consensus = Arc::clone(consensus);
-            runtime.spawn(scheduled_jobs::run(Arc::downgrade(self), consensus, incarnation));
+            for kind in agent_core::cluster::DutyKind::ALL {
+                let jobs = scheduled_jobs::Jobs {
+                    kind,
+                    archive: Arc::downgrade(self),
+                    consensus: Arc::clone(consensus),
+                    incarnation,
+                    meters: meters.clone(),
+                    last: Default::default(),
+                };
+                runtime.spawn(jobs.run());
+            }
         }
         self.reports.subscribe()
     }

@@ -27,6 +27,7 @@ pub(super) fn shown(state: &ClusterState, now: WallTime) -> ScheduleReply {
                 DutyKind::Backup => state.settings.backup_full_every,
                 _ => 0,
             },
+            ..Default::default()
         }
     });
     ScheduleReply {
@@ -53,5 +54,6 @@ fn record(record: &DutyRecord) -> WorkRecord {
         ended_unix_ms: record.ended.0,
         outcome: outcome.to_owned(),
         text: record.text.clone(),
+        ..Default::default()
     }
 }

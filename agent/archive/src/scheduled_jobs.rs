@@ -1,23 +1,20 @@
-//! Scheduled work that the cluster has given to this node: done, told of, and thrown away if it is taken from it.
+//! Runs the scheduled jobs that are assigned to this node, and reports their results.
 
 use super::backups::{self, Claimed};
 use super::maintenance::{self, Read};
 use super::{Archive, drill, dumps, increments};
 use agent_core::cluster::{
-    ClusterState, Command, Drilled, Duty, DutyChange, DutyKind, DutyOutcome, DutyRecord,
+    ClusterState, Command, Drilled, Duty, DutyChange, DutyKind, DutyOutcome, DutyRecord, JobStep,
+    ProcedureKey, ProcedureKind, StepError, next_job_step,
 };
-use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
 use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, ProposeError};
+use agent_runner::{Claim, Executor, Meters, Next, Runner, Then};
 use futures::future::{BoxFuture, FutureExt};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
-use tokio::task::JoinHandle;
 
-/// How often it is looked whether work was taken away, when nothing else tells.
-const LOOK: Duration = Duration::from_secs(1);
 /// How long one attempt to have a command committed may take.
 const PROPOSAL: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_millis(500);
@@ -44,105 +41,117 @@ impl From<String> for Done {
     }
 }
 
-/// One run on this node.
-struct Work {
-    duty: Duty,
-    /// Whether this node held the epoch when it began: what is copied from a standby is not gone on with on a primary.
-    held: bool,
-    task: JoinHandle<Outcome>,
-    /// How it ended, until the cluster was told.
-    ended: Option<Outcome>,
+/// The jobs of one kind on this node.
+pub(super) struct Jobs {
+    pub kind: DutyKind,
+    pub archive: Weak<Archive>,
+    pub consensus: Arc<dyn Consensus>,
+    pub incarnation: u64,
+    pub meters: Meters,
+    /// The last job that was started, and its result. A job runs once; the coordinator schedules any retry.
+    pub last: Mutex<Option<(String, Outcome)>>,
 }
 
-/// Does what this node has claimed, for as long as the archive is there.
-pub(super) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>, incarnation: u64) {
-    let mut states = consensus.watch();
-    let mut works: BTreeMap<DutyKind, Work> = BTreeMap::new();
-    loop {
-        let state = states.borrow_and_update().clone();
-        let me = consensus.node_id();
-        let Some(archive) = archive.upgrade() else { return };
-        settle(&consensus, &state, me, &mut works).await;
-        for duty in state.duties.running.values().filter(|duty| duty.node == me) {
-            if works.contains_key(&duty.kind) {
-                continue;
+impl Jobs {
+    pub(super) async fn run(self) {
+        let runner = Runner {
+            executor: &self,
+            consensus: self.consensus.as_ref(),
+            meters: &self.meters,
+        };
+        runner.run().await;
+    }
+
+    async fn outcome(
+        &self,
+        archive: &Arc<Archive>,
+        state: &ClusterState,
+        job: &Duty,
+        step: JobStep,
+    ) -> Outcome {
+        let known = self.last().clone().filter(|(id, _)| *id == job.id);
+        match (known, step) {
+            (Some((_, Ok(done))), _) => Ok(done),
+            (_, JobStep::Abandon(why)) => Err(why.to_owned()),
+            (Some((_, failed)), JobStep::Run { .. }) => failed,
+            (None, JobStep::Run { .. }) => {
+                tracing::info!(duty = job.id, attempt = job.attempt, "starting scheduled job");
+                // This result remains if the runner interrupts the job and it is still assigned to this node.
+                *self.last() = Some((job.id.clone(), Err("the role of this node changed".to_owned())));
+                let outcome = begin(archive, &self.consensus, &self.meters, state, job.clone()).await;
+                *self.last() = Some((job.id.clone(), outcome.clone()));
+                outcome
             }
-            if duty.incarnation != incarnation {
-                let why = "the agent was restarted during the job".to_owned();
-                end(&consensus, &state, duty, Err(why)).await;
-                continue;
-            }
-            tracing::info!(duty = duty.id, attempt = duty.attempt, "starting scheduled job");
-            let work = begin(&archive, &consensus, &state, duty.clone());
-            let held = state.holder == Some(me);
-            works.insert(
-                duty.kind,
-                Work {
-                    duty: duty.clone(),
-                    held,
-                    task: tokio::spawn(work),
-                    ended: None,
-                },
-            );
         }
-        archive.reports.send_modify(|report| {
-            report.duties = works.values().map(|work| work.duty.id.clone()).collect();
-        });
-        drop(archive);
-        tokio::select! {
-            () = tokio::time::sleep(LOOK) => {}
-            changed = states.changed() => if changed.is_err() { return },
-        }
+    }
+
+    fn last(&self) -> MutexGuard<'_, Option<(String, Outcome)>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Ends what is over, and breaks off what this node may not go on with.
-async fn settle(
-    consensus: &Arc<dyn Consensus>,
-    state: &ClusterState,
-    me: NodeId,
-    works: &mut BTreeMap<DutyKind, Work>,
-) {
-    let kinds: Vec<DutyKind> = works.keys().copied().collect();
-    for kind in kinds {
-        let Some(work) = works.get_mut(&kind) else {
-            continue;
+impl Executor for Jobs {
+    type Step = JobStep;
+
+    fn next(&self, state: &ClusterState) -> Next<JobStep> {
+        let step = next_job_step(state, self.kind, self.consensus.node_id(), self.incarnation);
+        let Some((step, job)) = step.zip(state.duties.running.get(&self.kind)) else {
+            return Next::Idle;
         };
-        let claimed = state.duties.running.get(&kind);
-        let ours = claimed.is_some_and(|duty| duty.id == work.duty.id && duty.node == me);
-        let stop = if !ours {
-            Some("the job is no longer assigned to this node")
-        } else if (state.holder == Some(me)) != work.held && !kind.needs_no_server() {
-            Some("the role of this node changed")
-        } else if state.maintenance.contains(&me) || state.fenced.contains_key(&me) {
-            Some("this node was taken out of service")
-        } else {
-            None
+        let key = ProcedureKey {
+            kind: ProcedureKind::Job(self.kind),
+            request: job.id.clone(),
         };
-        if work.ended.is_none() {
-            if let Some(why) = stop {
-                work.task.abort();
-                // What it holds (a program that copies, a scratch directory) is let go before anybody is told.
-                let _ = (&mut work.task).await;
-                tracing::info!(duty = work.duty.id, why, "scheduled job canceled");
-                work.ended = Some(Err(why.to_owned()));
-            } else if work.task.is_finished() {
-                let joined = (&mut work.task).await;
-                work.ended = Some(joined.unwrap_or_else(|error| Err(error.to_string())));
-            }
-        }
-        let Some(outcome) = work.ended.clone() else {
-            continue;
-        };
-        if !ours || end(consensus, state, &work.duty, outcome).await {
-            works.remove(&kind);
-        }
+        Next::Run(Claim {
+            key,
+            step,
+            deadline: None,
+            interruptible: true,
+        })
+    }
+
+    fn execute<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        step: JobStep,
+    ) -> BoxFuture<'a, Result<Then, StepError>> {
+        Box::pin(async move {
+            let Some((archive, job)) = self.archive.upgrade().zip(state.duties.running.get(&self.kind))
+            else {
+                return Ok(Then::Done);
+            };
+            let _reported = Reported::new(&archive, &job.id);
+            let outcome = self.outcome(&archive, state, job, step).await;
+            end(&self.consensus, state, job, outcome).await?;
+            Ok(Then::Done)
+        })
+    }
+}
+
+/// Lists a job in this node's reports, without which the coordinator reassigns it.
+struct Reported<'a>(&'a Archive, &'a str);
+
+impl<'a> Reported<'a> {
+    fn new(archive: &'a Archive, id: &'a str) -> Reported<'a> {
+        archive
+            .reports
+            .send_modify(|report| report.duties.push(id.to_owned()));
+        Reported(archive, id)
+    }
+}
+
+impl Drop for Reported<'_> {
+    fn drop(&mut self) {
+        self.0
+            .reports
+            .send_modify(|report| report.duties.retain(|id| id != self.1));
     }
 }
 
 fn begin(
     archive: &Arc<Archive>,
     consensus: &Arc<dyn Consensus>,
+    meters: &Meters,
     state: &ClusterState,
     duty: Duty,
 ) -> BoxFuture<'static, Outcome> {
@@ -163,6 +172,7 @@ fn begin(
             let claimed = Claimed {
                 earlier,
                 extent,
+                meters: meters.clone(),
                 seal: Box::new(move || seal(Arc::clone(&seal_with), sealed.clone()).boxed()),
             };
             async move { Ok(backups::claimed(archive, duty.id, rate, claimed).await?.into()) }.boxed()
@@ -223,8 +233,13 @@ async fn seal(consensus: Arc<dyn Consensus>, duty: Duty) -> Result<(), String> {
     }
 }
 
-/// Tells the cluster; false if it could not be told, so that it is told again.
-async fn end(consensus: &Arc<dyn Consensus>, state: &ClusterState, duty: &Duty, outcome: Outcome) -> bool {
+/// Reports the result to the cluster.
+async fn end(
+    consensus: &Arc<dyn Consensus>,
+    state: &ClusterState,
+    duty: &Duty,
+    outcome: Outcome,
+) -> Result<(), StepError> {
     let ended = match &outcome {
         Ok(done) if done.alarm => DutyOutcome::Alarm,
         Ok(_) => DutyOutcome::Done,
@@ -245,11 +260,10 @@ async fn end(consensus: &Arc<dyn Consensus>, state: &ClusterState, duty: &Duty, 
     };
     let command = Command::Duty(Box::new(DutyChange::End { record }));
     match consensus.propose(command, PROPOSAL).await {
-        Ok(_) | Err(ProposeError::Rejected(_)) => true,
-        Err(error) => {
-            tracing::info!(%error, "could not report the scheduled job's result to the cluster; retrying");
-            false
-        }
+        Ok(_) | Err(ProposeError::Rejected(_)) => Ok(()),
+        Err(error) => Err(StepError::retry(format!(
+            "could not report the job's result: {error}"
+        ))),
     }
 }
 

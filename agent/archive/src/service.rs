@@ -268,6 +268,7 @@ impl Wire for ArchiveService {
                     phase: name.to_owned(),
                     elapsed_ms: elapsed(),
                     outcome: None,
+                    ..Default::default()
                 };
                 // Nobody waits for what is only told on the way.
                 let _ = tell.try_send(Ok(progress));
@@ -290,6 +291,7 @@ impl Wire for ArchiveService {
                 phase: phase.to_owned(),
                 elapsed_ms: elapsed(),
                 outcome: Some(evidence.into()),
+                ..Default::default()
             };
             let _ = tell.send(Ok(last)).await;
         });

@@ -219,6 +219,9 @@ pub struct NodeReport {
     /// How much of the Raft log has taken effect; `None` from agents that do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
+    /// Progress within the steps of procedures that this node is executing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub work: Vec<crate::cluster::WorkProgress>,
 }
 
 /// A primary's work before a switchover. While it reports this, the primary enforces the deadline itself.
@@ -240,6 +243,9 @@ pub struct Progress {
     pub visible: u64,
     /// The version of the cluster settings on which this report's `pending_restart` is based.
     pub settings_version: Option<u64>,
+    /// The ID of the password rotation that the node has applied, while that procedure is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotation: Option<u64>,
 }
 
 impl Progress {

@@ -107,11 +107,13 @@ pub trait ServerHere: Send + Sync + 'static {
     /// # Errors
     /// What it refuses there.
     fn reload(&self) -> BoxFuture<'_, Result<(), String>>;
-    /// Has a standby's data set aside, and copied anew. Comes back at once.
+    /// Checks that this standby can be reinitialized now.
     ///
     /// # Errors
-    /// Why that cannot be.
-    fn copy_anew(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>>;
+    /// The reason why it cannot.
+    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>>;
+    /// Starts a reinitialization that only this agent knows of, while some agents are too old for procedure records.
+    fn reinit_unrecorded(&self, epoch: agent_core::ids::Epoch, delete_old_data: bool);
     /// What a server of the cluster would refuse of these settings, or not let take effect, each in a sentence. An agent without a server
     /// asks one that has one.
     ///

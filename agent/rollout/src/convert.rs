@@ -137,6 +137,7 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
             rows: report.rows,
             note: redact::text(&report.note),
             undoable: step.can_be_undone(),
+            ..Default::default()
         }
     });
     wire::RolloutState {
@@ -151,6 +152,7 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
         fingerprint: rollout.fingerprint.clone(),
         longest_stall_ms: rollout.longest_stall_ms(),
         limits: Some(limits_shown(&rollout.plan)),
+        ..Default::default()
     }
 }
 
@@ -184,5 +186,6 @@ pub(super) fn past(past: &PastRollout) -> wire::Past {
         since_unix_ms: past.since.0,
         ended_unix_ms: past.ended.map(|at| at.0),
         fingerprint: past.fingerprint.clone(),
+        ..Default::default()
     }
 }

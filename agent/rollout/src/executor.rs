@@ -1,74 +1,77 @@
-//! Asks the core for the next move, and makes it.
+//! Executes the moves that the core's step function returns.
 
 use super::job::{Job, Stop};
 use super::{Rollouts, backfill, cleanup, concurrent, fingerprint, ledger, transaction};
-use agent_core::cluster::{RolloutAct, StepClass, StepReport};
+use agent_core::cluster::{
+    ClusterState, ProcedureKey, ProcedureKind, RolloutAct, RolloutPhase, StepClass, StepError, StepReport,
+};
+use agent_core::ids::Epoch;
 use agent_core::rollout::{Move, next_move};
+use agent_runner::{Claim, DEADLINE, Executor, Next, Runner, Then};
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often to look again where nothing tells of a change: the lease and the gate are no part of the state.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
-/// The pause after a move that came to nothing.
-const AFTER_TROUBLE: Duration = Duration::from_millis(300);
-
 impl Rollouts {
-    /// Carries rollouts out, while this node is the one to do it, until `stop` says so, or no state can come any more.
-    pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
-        let Some(server) = self.server.clone() else {
-            // Nobody is left to stop it if the sender is gone.
-            let _ = stop.wait_for(|stop| *stop).await;
-            return;
+    /// Executes rollouts while this node is the primary, until `stop` is set or Raft has stopped.
+    pub async fn run(self: Arc<Self>, stop: watch::Receiver<bool>) {
+        let runner = Runner {
+            executor: &Moves(&self),
+            consensus: self.consensus.as_ref(),
+            meters: &self.meters,
         };
-        let mut states = self.consensus.watch();
-        loop {
-            let state = states.borrow_and_update().clone();
-            let writable = (self.writable)();
-            let next = next_move(&state, self.consensus.node_id(), writable);
-            let work = async {
-                let Some(rollout) = state.rollouts.current.clone().filter(|_| next != Move::Rest) else {
-                    // A rollout that waits for this node's gate is looked at again; without one there is nothing to look for.
-                    let waits = state
-                        .rollouts
-                        .current
-                        .as_ref()
-                        .is_some_and(|it| it.verified != state.epoch || !it.phase.ended());
-                    return if waits { Some(LOOK_AGAIN) } else { None };
-                };
-                let job = Job {
-                    room: Arc::clone(&self),
-                    server: Arc::clone(&server),
-                    rollout,
-                    epoch: state.epoch,
-                };
-                match make(&job, next).await {
-                    Ok(()) => Some(Duration::ZERO),
-                    Err(stop) => {
-                        settle(&job, next, stop).await;
-                        Some(AFTER_TROUBLE)
-                    }
-                }
-            };
-            let pause = tokio::select! {
-                pause = work => pause,
-                _ = stop.wait_for(|stop| *stop) => return,
-            };
-            let wait = async {
-                match pause {
-                    Some(pause) => {
-                        // A change of the state is no reason to try again sooner after trouble.
-                        tokio::time::sleep(pause).await;
-                        true
-                    }
-                    None => states.changed().await.is_ok(),
-                }
-            };
-            tokio::select! {
-                more = wait => if !more { return },
-                _ = stop.wait_for(|stop| *stop) => return,
-            }
+        runner.run_until(stop).await;
+    }
+}
+
+struct Moves<'a>(&'a Arc<Rollouts>);
+
+impl Executor for Moves<'_> {
+    type Step = (Epoch, Move);
+
+    fn next(&self, state: &ClusterState) -> Next<Self::Step> {
+        let (Some(rollout), Some(_)) = (&state.rollouts.current, &self.0.server) else {
+            return Next::Idle;
+        };
+        let settled = match rollout.phase {
+            RolloutPhase::Done => rollout.verified == state.epoch,
+            phase => phase.ended(),
+        };
+        match next_move(state, self.0.consensus.node_id(), (self.0.writable)()) {
+            Move::Rest if settled => Next::Idle,
+            Move::Rest => Next::Poll,
+            next => Next::Run(Claim {
+                key: ProcedureKey::new(ProcedureKind::Rollout, &rollout.id),
+                step: (state.epoch, next),
+                deadline: Some(DEADLINE),
+                // A move must cancel its own statement, which would otherwise keep its locks.
+                interruptible: false,
+            }),
         }
+    }
+
+    fn execute<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        (epoch, next): Self::Step,
+    ) -> BoxFuture<'a, Result<Then, StepError>> {
+        Box::pin(async move {
+            let (Some(rollout), Some(server)) = (state.rollouts.current.clone(), self.0.server.clone())
+            else {
+                return Ok(Then::Done);
+            };
+            let job = Job {
+                room: Arc::clone(self.0),
+                server,
+                rollout,
+                epoch,
+            };
+            match make(&job, next).await {
+                Ok(()) => Ok(Then::RepeatAfter(Duration::ZERO)),
+                Err(stop) => settle(&job, next, stop).await,
+            }
+        })
     }
 }
 
@@ -177,8 +180,8 @@ async fn verified(job: &Job, kept: u32, taken_back: bool) -> Result<(), Stop> {
     job.propose(act).await
 }
 
-/// Says what came of a move that was broken off.
-async fn settle(job: &Job, next: Move, stop: Stop) {
+/// Records a step that the server rejected, which then waits for an operator. The runner retries other failures.
+async fn settle(job: &Job, next: Move, stop: Stop) -> Result<Then, StepError> {
     let (next, stop) = match (next, stop) {
         (Move::Carry(step), Stop::Refused(why)) => refused(job, step, why).await,
         other => other,
@@ -194,30 +197,16 @@ async fn settle(job: &Job, next: Move, stop: Stop) {
                 why,
                 begun: begun(job, step).await,
             };
-            if let Err(error) = job.propose(failed).await {
-                tracing::info!(%error, "could not record the failure of the rollout step yet");
-            }
+            job.propose(failed).await.map_err(StepError::retry)?;
         }
-        (Move::Carry(_), Stop::Ordered) => job.tell(|live| *live = Default::default()),
-        (next, stop) => {
-            let next = match next {
-                Move::Rest => "wait".to_owned(),
-                Move::Verify => "verify completed steps".to_owned(),
-                Move::Intend(step) => format!("start step {}", step + 1),
-                Move::Carry(step) => format!("run step {}", step + 1),
-                Move::Finish => "finish".to_owned(),
-                Move::CleanUp(step) => format!("clean up step {}", step + 1),
-                Move::Undo(step) => format!("revert step {}", step + 1),
-                Move::EndAbort => "finish aborting".to_owned(),
-            };
-            tracing::info!(rollout = %job.rollout.id, next, %stop, "retrying a rollout operation");
-            let why = match stop {
-                Stop::Refused(why) | Stop::InTheWay(why) | Stop::Unclear(why) => why,
-                Stop::Ordered => String::new(),
-            };
-            job.tell(|live| live.detail = why);
+        (_, Stop::Ordered) => job.tell(|live| *live = Default::default()),
+        (_, Stop::Refused(why) | Stop::InTheWay(why) | Stop::Unclear(why)) => {
+            job.tell(|live| live.detail.clone_from(&why));
+            return Err(StepError::retry(why));
         }
     }
+    // By then this node has applied the change of phase.
+    Ok(Then::RepeatAfter(Duration::from_millis(300)))
 }
 
 /// Takes back what was done of the statement that a refused step is a part of, before anybody is told: as one statement it would have

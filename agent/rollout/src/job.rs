@@ -3,7 +3,9 @@
 use super::Rollouts;
 use super::live::Live;
 use super::sql::Db;
-use agent_core::cluster::{Command, Rollout, RolloutAct, RolloutPhase, RolloutStep, StepReport};
+use agent_core::cluster::{
+    Command, ProcedureKind, Rollout, RolloutAct, RolloutPhase, RolloutStep, StepReport, WorkUnit,
+};
 use agent_core::ids::Epoch;
 use agent_core::rollout::{Trouble, trouble};
 use agent_ports::wall_time::stamp;
@@ -108,6 +110,15 @@ impl Job {
 
     pub fn tell(&self, change: impl FnOnce(&mut Live)) {
         self.room.live.send_modify(change);
+        let live = self.room.live.borrow();
+        if live.rows_total > 0 {
+            self.room.meters.update(
+                ProcedureKind::Rollout,
+                WorkUnit::Rows,
+                live.rows,
+                Some(live.rows_total),
+            );
+        }
     }
 
     pub async fn propose(&self, act: RolloutAct) -> Result<(), Stop> {

@@ -49,6 +49,7 @@ pub use service::RolloutService;
 
 use agent_core::ids::Epoch;
 use agent_ports::{Consensus, SchemaServer};
+use agent_runner::Meters;
 use live::Live;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -61,6 +62,7 @@ pub struct Rollouts {
     /// The epoch under which this node's server takes writes at this moment.
     writable: Box<dyn Fn() -> Option<Epoch> + Send + Sync>,
     live: watch::Sender<Live>,
+    meters: Meters,
     /// One scratch server at a time.
     scratch: tokio::sync::Mutex<()>,
 }
@@ -72,12 +74,14 @@ impl Rollouts {
         consensus: Arc<dyn Consensus>,
         server: Option<Arc<dyn SchemaServer>>,
         writable: impl Fn() -> Option<Epoch> + Send + Sync + 'static,
+        meters: Meters,
     ) -> Arc<Rollouts> {
         Arc::new(Rollouts {
             consensus,
             server,
             writable: Box::new(writable),
             live: watch::channel(Live::default()).0,
+            meters,
             scratch: tokio::sync::Mutex::new(()),
         })
     }

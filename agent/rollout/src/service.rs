@@ -156,7 +156,9 @@ impl Wire for RolloutService {
     }
 
     async fn direct(&self, request: Request<wire::DirectRequest>) -> Result<Response<wire::Status>, Status> {
-        let wire::DirectRequest { request, order, undo } = request.into_inner();
+        let wire::DirectRequest {
+            request, order, undo, ..
+        } = request.into_inner();
         let request = request_id(request)?;
         let current = self
             .rollouts

@@ -2,7 +2,7 @@
 
 use super::node::{Errand, Node};
 use super::perform::{PerformError, errand, note, server_of};
-use agent_core::cluster::ClusterState;
+use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
 use agent_core::decide::node::{BackupSight, Rung};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
@@ -59,13 +59,18 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
     let mut hands = server.hands.lock().await;
     hands.conf = None;
     let rung = (!is_holder(&node.consensus.state(), &from)).then_some(Rung::Standby);
-    let progress = |bytes: u64, total: Option<u64>| tracing::debug!(bytes, total, "base backup");
+    let progress = |bytes, total| {
+        node.meters
+            .update(ProcedureKind::Reinit, WorkUnit::Bytes, bytes, total)
+    };
     tracing::info!(
         host = from.host,
         port = from.port,
         "taking a base backup from a running server"
     );
-    if let Err(error) = server.instance.base_backup(&from, progress).await {
+    let copied = server.instance.base_backup(&from, progress).await;
+    node.meters.clear(ProcedureKind::Reinit);
+    if let Err(error) = copied {
         node.desk().memory.failed_rungs.extend(rung);
         return Err(error.into());
     }

@@ -38,6 +38,8 @@ pub struct Node {
     pub consensus: Arc<dyn Consensus>,
     pub lease: Lease,
     pub reports: Reports,
+    /// The progress of the procedures that this node is executing.
+    pub meters: agent_runner::Meters,
     pub server: Option<ServerSide>,
     /// What keeps clients from a server whose lease is over.
     pub kernel_lease: KernelLeasing,
@@ -233,6 +235,7 @@ impl Node {
             consensus,
             lease,
             reports: Reports::new(clock),
+            meters: Default::default(),
             server: server.map(|(instance, fencer)| ServerSide {
                 instance,
                 fencer,

@@ -303,6 +303,7 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
         Server::NoData | Server::Down | Server::Busy { .. } | Server::Unusable { .. } => true,
     };
     let mut desk = node.desk();
+    desk.progress.rotation = view.state.procedures.rotation_record().map(|record| record.id);
     desk.progress.settings_version = has_settings.then_some(settings.version);
     if std::mem::replace(&mut desk.progress.effective, index) != index {
         node.report_now.notify_one();

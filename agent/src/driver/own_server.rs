@@ -4,9 +4,9 @@
 use super::node::Node;
 use super::peers::{Peers, envelope, within};
 use super::reinit::{Request, check_volumes};
-use agent_core::cluster::{OtherSite, Procedure, ServerSettings};
+use agent_core::cluster::{OtherSite, ProcedureKind, ServerSettings};
 use agent_core::handover::RemoteServer;
-use agent_core::ids::NodeId;
+use agent_core::ids::{Epoch, NodeId};
 use agent_ports::ServerHere;
 use agent_postgres::Instance;
 use futures::future::{BoxFuture, join_all};
@@ -45,7 +45,7 @@ impl DriverServer {
             return Err("the node is the primary; run \"pgctl switchover\" first".to_owned());
         }
         state
-            .may_start(Procedure::Reinit)
+            .may_start(ProcedureKind::Reinit)
             .map_err(|refusal| refusal.to_string())?;
         match &node.desk().job {
             Some(job) => Err(format!(
@@ -133,31 +133,31 @@ impl ServerHere for DriverServer {
         })
     }
 
-    fn copy_anew(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
+    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let node = &self.node;
-            let server = node.server.as_ref().ok_or("a witness has no server")?;
+            let server = self.node.server.as_ref().ok_or("a witness has no server")?;
             self.standby_in_hand()?;
-            let state = node.consensus.state();
+            let state = self.node.consensus.state();
             if state.holder.is_none() && !state.follows_another_site() {
                 return Err("there is no primary to copy from yet".to_owned());
             }
-            let epoch = state.epoch;
             let check = check_volumes(&server.instance, delete_old_data);
             if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK, check).await {
                 return Err(error.to_string());
             }
-            self.standby_in_hand()?;
-            tracing::info!("reinitializing the standby at an operator's request");
-            let mut desk = node.desk();
-            desk.reinit.request = Some(Request {
-                epoch,
-                delete_old_data,
-            });
-            desk.memory.copy_ordered = true;
-            node.look_now.notify_one();
-            Ok(())
+            self.standby_in_hand()
         })
+    }
+
+    fn reinit_unrecorded(&self, epoch: Epoch, delete_old_data: bool) {
+        tracing::info!("reinitializing the standby at an operator's request");
+        let mut desk = self.node.desk();
+        desk.reinit.request = Some(Request {
+            epoch,
+            delete_old_data,
+        });
+        desk.memory.copy_ordered = true;
+        self.node.look_now.notify_one();
     }
 
     fn refuses(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>> {

@@ -4,9 +4,13 @@
 
 use super::node::{Node, ServerSide};
 use super::perform::{PerformError, note, stop};
+use agent_core::cluster::{Command, ProcedureAct};
+use agent_core::decide::node::REINIT_REQUESTED;
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
+use agent_ports::wall_time::stamp;
+use agent_ports::{ProposeError, failpoint};
 use agent_postgres::{Instance, PgError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +18,13 @@ use std::time::Duration;
 /// How long a failed volume check is reused by automatic retries, because the check measures every file.
 const RECHECK: Duration = Duration::from_secs(10);
 
-/// Reinitialization state. An agent restart discards it.
+/// Short, because the standby follows no new primary meanwhile.
+const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
+
+/// What the agent remembers in addition to the replicated request.
 #[derive(Debug, Default)]
 pub(super) struct Reinit {
+    /// A request that was made below the feature level of procedure records.
     pub request: Option<Request>,
     blocked: Option<(MonoTime, String)>,
 }
@@ -34,6 +42,8 @@ pub(super) enum ReinitError {
     /// Repeats a recent failure, which is already in the log.
     #[error("{0}")]
     StillBlocked(String),
+    #[error("could not record the start of the reinitialization: {0}")]
+    NotRecorded(ProposeError),
     #[error("cannot reinitialize the node while the primary is changing")]
     PrimaryChanging,
     #[error(
@@ -72,10 +82,18 @@ pub(super) async fn set_data_aside(
     why: &str,
     source: &Upstream,
 ) -> Result<(), PerformError> {
-    let epoch = node.consensus.state().epoch;
+    let state = node.consensus.state();
+    let epoch = state.epoch;
+    let pg = node.observed.borrow().as_ref().map(|(_, pg)| Arc::clone(pg));
+    let recorded = pg.as_ref().and_then(|pg| state.reinit_due(node.id(), pg));
+    let expected = why == REINIT_REQUESTED;
+    if expected && recorded.is_none() && !node.desk().memory.copy_ordered {
+        // The request was paused or canceled after the decision.
+        return Ok(());
+    }
     {
         let desk = node.desk();
-        if let (None, Some((at, message))) = (desk.reinit.request, &desk.reinit.blocked)
+        if let (None, None, Some((at, message))) = (recorded, desk.reinit.request, &desk.reinit.blocked)
             && node.clock.now().since(*at) < RECHECK
         {
             return Err(ReinitError::StillBlocked(message.clone()).into());
@@ -90,10 +108,24 @@ pub(super) async fn set_data_aside(
         }
         return Err(error.into());
     }
-    let request = {
-        let mut desk = node.desk();
-        let request = desk.reinit.request.take();
-        request.filter(|_| desk.memory.copy_ordered)
+    let request = match recorded {
+        Some(reinit) => {
+            let begin = ProcedureAct::BeginReinit {
+                node: node.id(),
+                request: reinit.request.clone(),
+                old: pg.as_ref().and_then(|pg| pg.data),
+            };
+            propose(node, begin).await.map_err(ReinitError::NotRecorded)?;
+            failpoint::reach("reinit-recorded");
+            Some(Request {
+                epoch: reinit.epoch,
+                delete_old_data: reinit.delete_old_data,
+            })
+        }
+        None => {
+            let mut desk = node.desk();
+            desk.reinit.request.take().filter(|_| desk.memory.copy_ordered)
+        }
     };
     let result = replace(node, server, why, source, epoch, request).await;
     if let Err(error) = &result {
@@ -103,13 +135,31 @@ pub(super) async fn set_data_aside(
         ) {
             node.desk().reinit.blocked = Some((node.clock.now(), error.to_string()));
         }
-        if request.is_some() {
-            // A pending request would keep the standby from starting and from following a new primary.
+        // A pending request would keep the standby from starting and from following a new primary.
+        if let Some(reinit) = recorded {
+            let end = ProcedureAct::End {
+                key: reinit.key(),
+                failure: Some(error.to_string()),
+            };
+            // Otherwise the request remains due, and the next attempt reports its own result.
+            if let Err(error) = propose(node, end).await {
+                tracing::warn!(%error, "could not record the failure of the reinitialization");
+            }
+        } else if request.is_some() {
             node.desk().memory.copy_ordered = false;
             note(node, "reinit-failed", error.to_string());
         }
     }
     result
+}
+
+async fn propose(node: &Node, act: ProcedureAct) -> Result<(), ProposeError> {
+    let command = Command::Procedure {
+        request: None,
+        act: Box::new(act),
+        at: stamp(),
+    };
+    node.consensus.propose(command, PROPOSE_WITHIN).await.map(drop)
 }
 
 async fn replace(
@@ -140,6 +190,7 @@ async fn replace(
     let mut hands = server.hands.lock().await;
     check_epoch(node, epoch)?;
     let path = server.instance.set_data_aside(why)?;
+    failpoint::reach("reinit-data-set-aside");
     hands.conf = None;
     {
         let mut desk = node.desk();

@@ -70,6 +70,7 @@ pub fn report(node: &Node) -> NodeReport {
         level: FEATURE_LEVEL,
         open_port: Some(node.connector.trust.lets_strangers_in()),
         progress: Some(progress),
+        work: node.meters.report(),
     }
 }
 

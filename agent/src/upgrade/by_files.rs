@@ -5,13 +5,14 @@ use super::executor::{Job, LOST_ITS_SLOT};
 use super::link::{self, Begins, Link};
 use super::primary::{Primary, new_cluster};
 use super::schema::{self, Database};
+use agent_core::cluster::StepError;
 use agent_core::cluster::UpgradeOrder;
 use agent_core::pg::Lsn;
 use agent_postgres::{Progress, Successor};
 
 impl Job<'_> {
     /// The new cluster's agent on this node has the data, or gets them now.
-    pub(super) async fn bring_a_copy(&self) -> Result<(), String> {
+    pub(super) async fn bring_a_copy(&self) -> Result<(), StepError> {
         let successor = self.successor().await?;
         loop {
             match successor.progress() {
@@ -24,11 +25,11 @@ impl Job<'_> {
                     let new = new_cluster(self.room, self.state, self.upgrade).await?;
                     if !new.system_id.is_empty() {
                         // An earlier primary has brought it a copy.
-                        return Err(LOST_ITS_SLOT.to_owned());
+                        return Err(StepError::fatal(LOST_ITS_SLOT));
                     }
                     tokio::select! {
                         done = self.make_a_copy(&successor) => done?,
-                        () = self.is_given_up() => return Err("the upgrade was aborted".to_owned()),
+                        () = self.is_given_up() => return Err(StepError::retry("the upgrade was aborted")),
                     }
                 }
             }
@@ -80,7 +81,7 @@ impl Job<'_> {
         old: &Primary,
         new: &Primary,
         databases: &[Database],
-    ) -> Result<(), String> {
+    ) -> Result<(), StepError> {
         for database in databases {
             let link = Link {
                 from: old,
@@ -88,7 +89,7 @@ impl Job<'_> {
                 database,
             };
             if !link.has_its_slot().await? {
-                return Err(LOST_ITS_SLOT.to_owned());
+                return Err(StepError::fatal(LOST_ITS_SLOT));
             }
             link.subscribe(Begins::AfterItsFiles).await?;
         }

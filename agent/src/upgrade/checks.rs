@@ -310,6 +310,7 @@ fn told(id: &str, title: &str, verdict: Verdict, mut found: Vec<String>, next: &
             next.to_owned()
         },
         found,
+        ..Default::default()
     }
 }
 

@@ -1,79 +1,21 @@
-//! On the old cluster's primary: looks how far the upgrade is, and takes the next step.
+//! The steps of an upgrade by logical replication, on the old cluster's primary.
 
 use super::link::{self, Begins, Link};
-use super::note::redacted;
 use super::primary::{Primary, asked, connect, new_cluster};
 use super::schema::{self, Database, Programs};
 use super::service::tell_new_side;
 use super::{Upgrades, programs_of, room, takedown, turnover};
-use agent_core::cluster::{ClusterState, Upgrade, UpgradeAct, UpgradeOrder, UpgradePhase};
+use agent_core::cluster::{
+    ClusterState, ProcedureKind, StepError, Upgrade, UpgradeAct, UpgradeOrder, UpgradePhase, WorkUnit,
+};
 use agent_core::ids::Epoch;
+use agent_core::redact;
 use agent_ports::{ProposeError, SchemaServer, SqlRole};
 use agent_postgres::{Instance, role_for_upgrades};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::watch;
 
-/// How often to look again where nothing tells of a change.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
-/// The same where nothing is to be done but to keep things as they are.
-const KEEP: Duration = Duration::from_secs(5);
 /// Rows could be copied anew, but that is what this way was chosen to avoid.
 pub(super) const LOST_ITS_SLOT: &str = "the old cluster changed its primary, and later writes are missing on the new cluster; \
     run `pgctl upgrade abort` and start again";
-
-impl Upgrades {
-    /// Carries an upgrade out, while this node is the one to do it, until `stop` says so.
-    pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
-        let Some(server) = self.server.clone() else {
-            // Nobody is left to stop it if the sender is gone.
-            let _ = stop.wait_for(|stop| *stop).await;
-            return;
-        };
-        let mut states = self.consensus.watch();
-        loop {
-            let state = states.borrow_and_update().clone();
-            let mine = (self.writable)().filter(|epoch| *epoch == state.epoch);
-            // Whose data `pg_upgrade` takes: its server does not run meanwhile.
-            let converts = state.stands_still().is_some() && state.holder == Some(self.consensus.node_id());
-            let mine = mine.or(converts.then_some(state.epoch));
-            let work = async {
-                match (&state.upgrade, mine) {
-                    (Some(upgrade), Some(epoch)) => {
-                        let job = Job {
-                            room: &self,
-                            server: &server,
-                            state: &state,
-                            upgrade,
-                            epoch,
-                        };
-                        job.step().await
-                    }
-                    (Some(_), None) => Some(LOOK_AGAIN),
-                    (None, _) => None,
-                }
-            };
-            let pause = tokio::select! {
-                pause = work => pause,
-                _ = stop.wait_for(|stop| *stop) => return,
-            };
-            let more = async {
-                match pause {
-                    Some(pause) => {
-                        // A new state is looked at at once: it may hold an order.
-                        let _ = tokio::time::timeout(pause, states.changed()).await;
-                        true
-                    }
-                    None => states.changed().await.is_ok(),
-                }
-            };
-            tokio::select! {
-                more = more => if !more { return },
-                _ = stop.wait_for(|stop| *stop) => return,
-            }
-        }
-    }
-}
 
 pub(super) struct Job<'a> {
     pub room: &'a Upgrades,
@@ -84,56 +26,9 @@ pub(super) struct Job<'a> {
 }
 
 impl Job<'_> {
-    /// One step; how long to wait before the next look, `None`: until something changes.
-    async fn step(&self) -> Option<Duration> {
-        if self.upgrade.transfer.is_some() {
-            return self.step_in_place().await;
-        }
-        let ordered = self.upgrade.order;
-        let done = match self.upgrade.phase {
-            UpgradePhase::Building | UpgradePhase::Copying | UpgradePhase::Following
-                if ordered == Some(UpgradeOrder::Abort) =>
-            {
-                self.reach(UpgradePhase::Aborting).await
-            }
-            UpgradePhase::Copying | UpgradePhase::Following if self.upgrade.paused => self.hold().await,
-            UpgradePhase::Copying if self.out_of_room().is_some() => self.pause_by_itself().await,
-            UpgradePhase::Building => self.build().await,
-            UpgradePhase::Copying => self.copy().await,
-            UpgradePhase::Following if ordered == Some(UpgradeOrder::Cutover) => self.cut_over().await,
-            UpgradePhase::Following => self.follow().await,
-            // Whoever began it is gone: clients must not wait for him.
-            UpgradePhase::CuttingOver => self.reach(UpgradePhase::Following).await,
-            UpgradePhase::RollingBack => self.reach(UpgradePhase::Switched).await,
-            UpgradePhase::Switched => self.switched(ordered).await,
-            UpgradePhase::Aborting => self.give_up().await,
-            UpgradePhase::Finishing => self.finish().await,
-            UpgradePhase::Finished => return None,
-            // Of an upgrade in place.
-            UpgradePhase::Ready | UpgradePhase::Stopping | UpgradePhase::Converting => return None,
-        };
-        if let Err(why) = done {
-            self.tell_trouble(&why).await;
-            return Some(LOOK_AGAIN);
-        }
-        match self.upgrade.phase {
-            UpgradePhase::Following | UpgradePhase::Switched => Some(KEEP),
-            _ => Some(LOOK_AGAIN),
-        }
-    }
-
-    pub(super) async fn tell_trouble(&self, why: &str) {
-        tracing::info!(
-            phase = self.upgrade.phase.name(),
-            why = redacted(why),
-            "could not advance the upgrade; retrying"
-        );
-        self.note(why, false, None).await;
-    }
-
     /// Tells people; what they know already is not written again.
     pub(super) async fn note(&self, text: &str, order_dropped: bool, pause_ms: Option<u64>) {
-        let text = redacted(text);
+        let text = redact::status_message(text);
         let known = self.upgrade.note.as_deref().unwrap_or_default();
         if known == text && !order_dropped && pause_ms.is_none() {
             return;
@@ -177,7 +72,7 @@ impl Job<'_> {
         schema::databases(&old.open("postgres").await?).await
     }
 
-    async fn build(&self) -> Result<(), String> {
+    pub(super) async fn build(&self) -> Result<(), StepError> {
         let session = self.own_session().await?;
         let sql = role_for_upgrades(self.upgrade.password.expose());
         session.rows(&sql).await.map_err(|error| error.message)?;
@@ -186,7 +81,7 @@ impl Job<'_> {
         }
         let new = self.new_side().await?;
         new.open("postgres").await?;
-        self.reach(UpgradePhase::Copying).await
+        Ok(self.reach(UpgradePhase::Copying).await?)
     }
 
     pub(super) async fn own_session(&self) -> Result<Box<dyn agent_ports::SqlSession>, String> {
@@ -194,7 +89,7 @@ impl Job<'_> {
         session.map_err(|error| error.message)
     }
 
-    async fn copy(&self) -> Result<(), String> {
+    pub(super) async fn copy(&self) -> Result<(), StepError> {
         let (old, new) = (self.old()?, self.new_side().await?);
         let system_id = new_cluster(self.room, self.state, self.upgrade).await?.system_id;
         let folder = programs_of(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?;
@@ -205,7 +100,7 @@ impl Job<'_> {
         let databases = self.databases(&old).await?;
         if self.upgrade.copies_files {
             self.subscribe_after_the_copy(&old, &new, &databases).await?;
-            return self.see_how_much_is_copied(&old, &new, &databases).await;
+            return Ok(self.see_how_much_is_copied(&old, &new, &databases).await?);
         }
         programs.carry_globals(&old, &new).await?;
         for database in &databases {
@@ -226,7 +121,7 @@ impl Job<'_> {
                 link.subscribe(Begins::WithACopy).await?;
             }
         }
-        self.see_how_much_is_copied(&old, &new, &databases).await
+        Ok(self.see_how_much_is_copied(&old, &new, &databases).await?)
     }
 
     async fn see_how_much_is_copied(
@@ -246,6 +141,12 @@ impl Job<'_> {
             tables += copied.tables;
             ready += copied.ready;
             errors += copied.errors;
+        }
+        let count = |tables| u64::try_from(tables).ok();
+        if let Some(done) = count(ready) {
+            self.room
+                .meters
+                .update(ProcedureKind::Upgrade, WorkUnit::Tables, done, count(tables));
         }
         if ready < tables {
             let trouble = match errors {
@@ -269,7 +170,7 @@ impl Job<'_> {
     }
 
     /// Every table is there. Nothing is to be done, unless the old cluster has lost what the new one needs.
-    async fn follow(&self) -> Result<(), String> {
+    pub(super) async fn follow(&self) -> Result<(), StepError> {
         let (old, new) = (self.old()?, self.new_side().await?);
         let databases = self.databases(&old).await?;
         for database in &databases {
@@ -280,14 +181,16 @@ impl Job<'_> {
             };
             if let Some(gap) = link.gap().await? {
                 if self.upgrade.copies_files {
-                    return Err(format!("{gap}; run `pgctl upgrade abort` and start again"));
+                    return Err(StepError::fatal(format!(
+                        "{gap}; run `pgctl upgrade abort` and start again"
+                    )));
                 }
-                return self.reach(UpgradePhase::Copying).await;
+                return Ok(self.reach(UpgradePhase::Copying).await?);
             }
         }
         // Of a cutover that was undone, or a rollback whose end nobody saw, something may be left.
         turnover::reverse(&old, &new, &databases).await?;
-        adapt_commits(&old, &new, &databases).await
+        Ok(adapt_commits(&old, &new, &databases).await?)
     }
 
     fn out_of_room(&self) -> Option<String> {
@@ -295,7 +198,7 @@ impl Job<'_> {
     }
 
     /// The old cluster's servers would end with a full disk.
-    async fn pause_by_itself(&self) -> Result<(), String> {
+    pub(super) async fn pause_by_itself(&self) -> Result<(), String> {
         let pause = UpgradeAct::Order {
             order: UpgradeOrder::Pause,
         };
@@ -304,7 +207,7 @@ impl Job<'_> {
     }
 
     /// An operator has stopped it for a while, or a disk that is nearly full. The old cluster keeps the WAL of that time.
-    async fn hold(&self) -> Result<(), String> {
+    pub(super) async fn hold(&self) -> Result<(), String> {
         let (old, new) = (self.old()?, self.new_side().await?);
         for database in &self.databases(&old).await? {
             link::pause(&new.open(&database.name).await?).await?;
@@ -335,7 +238,7 @@ impl Job<'_> {
         Ok(())
     }
 
-    async fn switched(&self, ordered: Option<UpgradeOrder>) -> Result<(), String> {
+    pub(super) async fn switched(&self, ordered: Option<UpgradeOrder>) -> Result<(), StepError> {
         let (old, new) = (self.old()?, self.new_side().await?);
         let line = connect(self.room, &new.agent).await?;
         tell_new_side(&line, &new, self.upgrade.new_side()).await?;
@@ -360,14 +263,14 @@ impl Job<'_> {
                     self.note(&why, true, None).await;
                     return Ok(());
                 }
-                return Err(why);
+                return Err(StepError::needs_operator(why));
             }
         }
-        match ordered {
+        Ok(match ordered {
             Some(UpgradeOrder::Rollback) => self.roll_back().await,
             Some(UpgradeOrder::Finish) => self.reach(UpgradePhase::Finishing).await,
             _ => adapt_commits(&new, &old, &databases).await,
-        }
+        }?)
     }
 
     pub(super) async fn give_up(&self) -> Result<(), String> {
@@ -394,7 +297,7 @@ impl Job<'_> {
             .map_err(|error| error.to_string())
     }
 
-    async fn finish(&self) -> Result<(), String> {
+    pub(super) async fn finish(&self) -> Result<(), String> {
         let session = self.own_session().await?;
         let mut left = Vec::new();
         if takedown::is_there(session.as_ref()).await? {

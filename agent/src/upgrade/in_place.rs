@@ -5,39 +5,16 @@
 use super::executor::Job;
 use super::primary::new_cluster;
 use super::programs_of;
-use agent_core::cluster::{Transfer, UpgradeOrder, UpgradePhase};
+use agent_core::cluster::{StepError, Transfer, UpgradeOrder, UpgradePhase};
 use agent_ports::wall_time::stamp;
 use agent_postgres::{Progress, Successor};
-use std::time::Duration;
 
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
-/// What stands in the way of `pg_upgrade` is mended by people, and to look for it takes seconds.
-const CHECK_AGAIN: Duration = Duration::from_secs(30);
 /// In the new agent's directory: nothing is left to be done on the new server.
 const DONE: &str = "pg_upgrade.done";
 /// The standbys that commits wait for.
 const IN_SYNC: &str = "SELECT pid::text FROM pg_stat_replication WHERE state = 'streaming' AND sync_state IN ('sync', 'quorum')";
 
 impl Job<'_> {
-    /// One step; how long to wait before the next look, `None`: until something changes.
-    pub(super) async fn step_in_place(&self) -> Option<Duration> {
-        let (done, again) = match self.upgrade.phase {
-            UpgradePhase::Building => (self.prepare().await, CHECK_AGAIN),
-            UpgradePhase::Ready => (self.stop_if_ordered().await, CHECK_AGAIN),
-            UpgradePhase::Converting => (self.convert().await, LOOK_AGAIN),
-            UpgradePhase::Switched | UpgradePhase::Finished => match self.bring().await {
-                Ok(true) => return None,
-                brought => (brought.map(drop), LOOK_AGAIN),
-            },
-            UpgradePhase::Aborting => (self.give_up().await, LOOK_AGAIN),
-            _ => return None,
-        };
-        if let Err(why) = done {
-            self.tell_trouble(&why).await;
-        }
-        Some(again)
-    }
-
     pub(super) async fn successor(&self) -> Result<Successor, String> {
         let places = self.room.file.places(self.upgrade.to);
         Ok(Successor {
@@ -51,12 +28,13 @@ impl Job<'_> {
     }
 
     /// Clients notice nothing of it.
-    async fn prepare(&self) -> Result<(), String> {
+    pub(super) async fn prepare(&self) -> Result<(), StepError> {
         let successor = self.successor().await?;
         let begun = self.server.begin_successor(&successor).await;
-        begun.map_err(|error| error.to_string())?;
-        self.check(&successor).await?;
-        self.reach(UpgradePhase::Ready).await
+        // Both take seconds, and what they reject needs a change of the database or the host.
+        begun.map_err(StepError::needs_operator)?;
+        self.check(&successor).await.map_err(StepError::needs_operator)?;
+        Ok(self.reach(UpgradePhase::Ready).await?)
     }
 
     async fn check(&self, successor: &Successor) -> Result<(), String> {
@@ -64,7 +42,7 @@ impl Job<'_> {
         checked.map_err(|error| error.to_string())
     }
 
-    async fn stop_if_ordered(&self) -> Result<(), String> {
+    pub(super) async fn stop_if_ordered(&self) -> Result<(), String> {
         let successor = self.successor().await?;
         if successor.progress() != Progress::Empty {
             // Another node has become the primary.
@@ -102,7 +80,7 @@ impl Job<'_> {
     }
 
     /// Nobody can write anywhere until this has ended, or is undone.
-    async fn convert(&self) -> Result<(), String> {
+    pub(super) async fn convert(&self) -> Result<(), String> {
         let successor = self.successor().await?;
         let done = match successor.progress() {
             Progress::Whole => Ok(()),
@@ -130,7 +108,7 @@ impl Job<'_> {
     }
 
     /// Gives the new database to its agent, and does what is left when it serves. True when nothing is.
-    async fn bring(&self) -> Result<bool, String> {
+    pub(super) async fn bring(&self) -> Result<bool, String> {
         let successor = self.successor().await?;
         match successor.progress() {
             Progress::Whole => {

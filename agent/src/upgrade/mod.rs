@@ -5,7 +5,7 @@
 //!
 //! | file | does |
 //! |---|---|
-//! | `executor` | one step after the other, on the old cluster's primary |
+//! | `steps`, `executor` | the runner's view of an upgrade; its steps, on the old cluster's primary |
 //! | `in_place` | the same where `pg_upgrade` does it while clients wait |
 //! | `by_files` | the first copy as one of files, for databases whose rows take too long |
 //! | `new_side`, `node_file` | on every node: the agent of the new cluster, and its configuration |
@@ -39,7 +39,7 @@ mod in_place;
 mod link;
 mod new_side;
 mod node_file;
-mod note;
+mod preflight;
 mod primary;
 mod readers;
 mod room;
@@ -47,6 +47,7 @@ mod schema;
 mod service;
 mod sides;
 mod slot_copies;
+mod steps;
 mod takedown;
 mod turnover;
 mod wal_marker;
@@ -90,6 +91,7 @@ pub struct Upgrades {
     pub reports: Box<dyn Fn() -> Arc<ClusterView> + Send + Sync>,
     /// Those before the cluster, whose clients wait while they change sides.
     pub poolers: Box<dyn Fn() -> Option<Arc<Poolers>> + Send + Sync>,
+    pub meters: agent_runner::Meters,
 }
 
 impl Upgrades {

@@ -1,20 +1,22 @@
 //! Upgrades for `pgctl`, and what the agents of the two clusters ask of each other.
 
 use super::node_file::{further, new_name};
-use super::note::redacted;
-use super::primary::Primary;
+use super::preflight::{PassedPlan, reject_blocked};
+use super::primary::{Primary, connect};
 use super::{PROPOSE_WITHIN, Upgrades, checks, compare, new_side};
 use agent_core::cluster::{
-    Admission, ClusterState, Command, FEATURE_LEVEL, Rejected, Transfer, UPGRADE_LEVEL, Upgrade, UpgradeAct,
-    UpgradeOrder,
+    Admission, ClusterState, Command, FEATURE_LEVEL, ProcedureKind, Rejected, Transfer, UPGRADE_LEVEL,
+    Upgrade, UpgradeAct, UpgradeOrder,
 };
 use agent_core::ids::RequestId;
+use agent_core::redact;
 use agent_ports::ProposeError;
 use agent_ports::refusal::{refuse, request_id};
 use agent_ports::wall_time::stamp;
 use proto::upgrade as wire;
 use proto::upgrade::clients_client::ClientsClient;
 use proto::upgrade::clients_server::{Clients, ClientsServer};
+use proto::upgrade::upgrade_client::UpgradeClient;
 use proto::upgrade::upgrade_server::{Upgrade as Wire, UpgradeServer};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,13 +35,17 @@ const SWAPS_FROM: u32 = 18;
 #[derive(Clone)]
 pub struct UpgradeService {
     room: Arc<Upgrades>,
+    passed: Arc<PassedPlan>,
 }
 
 impl UpgradeService {
     /// The services over this node's upgrades, as tonic's router takes them.
     #[must_use]
     pub fn servers(room: Arc<Upgrades>) -> (UpgradeServer<UpgradeService>, ClientsServer<UpgradeService>) {
-        let service = UpgradeService { room };
+        let service = UpgradeService {
+            room,
+            passed: Arc::default(),
+        };
         (UpgradeServer::new(service.clone()), ClientsServer::new(service))
     }
 
@@ -63,66 +69,13 @@ impl UpgradeService {
         ))
     }
 
-    fn status(&self) -> wire::Status {
-        let state = self.room.consensus.state();
-        wire::Status {
-            upgrade: state.upgrade.as_ref().map(|upgrade| self.shown(&state, upgrade)),
-        }
-    }
-
-    fn shown(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
-        let moved = |address: &String| further(address, upgrade.port_offset).ok();
-        let order = upgrade.order.map_or("", |order| match order {
-            UpgradeOrder::Cutover => "cutover",
-            UpgradeOrder::Rollback => "rollback",
-            UpgradeOrder::Abort => "abort",
-            UpgradeOrder::Finish => "finish",
-            UpgradeOrder::Pause | UpgradeOrder::Resume => "",
-        });
-        let folder = self.room.file.places(upgrade.to).state_dir;
-        wire::UpgradeState {
-            id: upgrade.id.0.clone(),
-            to: upgrade.to,
-            phase: upgrade.phase.name().to_owned(),
-            since_unix_ms: upgrade.since.0,
-            phase_since_unix_ms: upgrade.phase_since.0,
-            order: order.to_owned(),
-            paused: upgrade.paused,
-            // Older agents store the note unredacted.
-            note: redacted(upgrade.note.as_deref().unwrap_or_default()),
-            pause_ms: upgrade.pause_ms,
-            agents: state
-                .members
-                .values()
-                .filter_map(|member| moved(&member.peer))
-                .collect(),
-            servers: state
-                .data_members()
-                .filter_map(|(_, member)| moved(&member.postgres))
-                .collect(),
-            node_file: folder.join(new_side::FILE).display().to_string(),
-            pg_upgrade: upgrade.transfer.map_or("", Transfer::name).to_owned(),
-            copies_files: upgrade.copies_files,
-        }
-    }
-
-    /// Waits until this node has applied what was just committed: a follower is a moment behind.
-    async fn seen_here(&self, there: impl Fn(&ClusterState) -> bool) {
-        let mut states = self.room.consensus.watch();
-        let _ = tokio::time::timeout(PROPOSE_WITHIN, states.wait_for(|state| there(state))).await;
-    }
-}
-
-#[tonic::async_trait]
-impl Wire for UpgradeService {
-    async fn plan(&self, request: Request<wire::PlanRequest>) -> Result<Response<wire::PlanReply>, Status> {
-        let is_admin = agent_ports::links::Visitor::is_admin(&request);
+    async fn check(&self, request: wire::PlanRequest, is_admin: bool) -> Result<wire::PlanReply, Status> {
         let wire::PlanRequest {
             to,
             bin_dir,
             pg_upgrade,
             copies_files,
-        } = request.into_inner();
+        } = request;
         let transfer = transfer(&pg_upgrade, to, &self.room.consensus.state())?;
         let server = self.room.server.as_ref().ok_or_else(|| {
             // Another agent is asked then.
@@ -158,12 +111,97 @@ impl Wire for UpgradeService {
                 "Use `pgctl list` to find a node with a running server.",
             )
         })?;
-        Ok(Response::new(wire::PlanReply {
+        Ok(wire::PlanReply {
             node,
             server_version: server.version_num(),
             checks,
             bytes,
-        }))
+        })
+    }
+
+    /// Runs the checks of `Plan`. A witness has them run by the primary's agent.
+    async fn preflight(&self, state: &ClusterState, request: wire::PlanRequest) -> Result<(), Status> {
+        if self.passed.take(&request) {
+            return Ok(());
+        }
+        let primary = state.holder.and_then(|holder| state.members.get(&holder));
+        let reply = match (&self.room.server, primary) {
+            (None, Some(primary)) => {
+                let unreachable = |why| {
+                    refuse(
+                        Code::Unavailable,
+                        "no-server",
+                        why,
+                        "Connect to the agent of a data node.",
+                    )
+                };
+                let channel = connect(&self.room, &primary.peer).await.map_err(unreachable)?;
+                UpgradeClient::new(channel).plan(request).await?.into_inner()
+            }
+            _ => self.check(request, true).await?,
+        };
+        reject_blocked(&reply)
+    }
+
+    fn status(&self) -> wire::Status {
+        let state = self.room.consensus.state();
+        wire::Status {
+            upgrade: state.upgrade.as_ref().map(|upgrade| self.shown(&state, upgrade)),
+        }
+    }
+
+    fn shown(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
+        let moved = |address: &String| further(address, upgrade.port_offset).ok();
+        let order = upgrade.order.map_or("", |order| match order {
+            UpgradeOrder::Cutover => "cutover",
+            UpgradeOrder::Rollback => "rollback",
+            UpgradeOrder::Abort => "abort",
+            UpgradeOrder::Finish => "finish",
+            UpgradeOrder::Pause | UpgradeOrder::Resume => "",
+        });
+        let folder = self.room.file.places(upgrade.to).state_dir;
+        wire::UpgradeState {
+            id: upgrade.id.0.clone(),
+            to: upgrade.to,
+            phase: upgrade.phase.name().to_owned(),
+            since_unix_ms: upgrade.since.0,
+            phase_since_unix_ms: upgrade.phase_since.0,
+            order: order.to_owned(),
+            paused: upgrade.paused,
+            // Older agents store the note unredacted.
+            note: redact::status_message(upgrade.note.as_deref().unwrap_or_default()),
+            pause_ms: upgrade.pause_ms,
+            agents: state
+                .members
+                .values()
+                .filter_map(|member| moved(&member.peer))
+                .collect(),
+            servers: state
+                .data_members()
+                .filter_map(|(_, member)| moved(&member.postgres))
+                .collect(),
+            node_file: folder.join(new_side::FILE).display().to_string(),
+            pg_upgrade: upgrade.transfer.map_or("", Transfer::name).to_owned(),
+            copies_files: upgrade.copies_files,
+            ..Default::default()
+        }
+    }
+
+    /// Waits until this node has applied what was just committed: a follower is a moment behind.
+    async fn seen_here(&self, there: impl Fn(&ClusterState) -> bool) {
+        let mut states = self.room.consensus.watch();
+        let _ = tokio::time::timeout(PROPOSE_WITHIN, states.wait_for(|state| there(state))).await;
+    }
+}
+
+#[tonic::async_trait]
+impl Wire for UpgradeService {
+    async fn plan(&self, request: Request<wire::PlanRequest>) -> Result<Response<wire::PlanReply>, Status> {
+        let is_admin = agent_ports::links::Visitor::is_admin(&request);
+        let request = request.into_inner();
+        let reply = self.check(request.clone(), is_admin).await?;
+        self.passed.remember(request, &reply);
+        Ok(Response::new(reply))
     }
 
     async fn start(&self, request: Request<wire::StartRequest>) -> Result<Response<wire::Status>, Status> {
@@ -205,6 +243,16 @@ impl Wire for UpgradeService {
                     return bad("bad-port-offset", why, "Specify a different --port-offset.");
                 }
             }
+        }
+        // Otherwise the state machine rejects the request, or repeats its first answer.
+        if state.upgrade.is_none() && state.may_start(ProcedureKind::Upgrade).is_ok() {
+            let plan = wire::PlanRequest {
+                to,
+                bin_dir: bin_dir.clone(),
+                pg_upgrade,
+                copies_files,
+            };
+            self.preflight(&state, plan).await?;
         }
         let act = UpgradeAct::Begin {
             to,
@@ -254,6 +302,7 @@ impl Wire for UpgradeService {
             request,
             order,
             accept_data_loss,
+            ..
         } = request.into_inner();
         let request = request_id(request)?;
         self.all_know_upgrades()?;

@@ -23,6 +23,7 @@ pub mod member;
 pub mod pause;
 pub mod pg_ctl;
 pub mod ping;
+pub mod procedure;
 pub mod psql;
 pub mod publication;
 pub mod reinit;
@@ -108,6 +109,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Site(args) => site::run(&frame()?, &args).await,
         Command::Reload(args) => reload::run(&frame()?, &args).await,
         Command::Reinit(args) => reinit::run(&frame()?, &args).await,
+        Command::Procedure(args) => procedure::run(&frame()?, &args).await,
         Command::Top(args) => top::run(&frame()?, &args).await,
         Command::Generate(args) => generate::run(frame, &args).await,
         Command::Import(args) => import::run(cli.output, &args),

@@ -1,11 +1,13 @@
 //! `pgctl reinit`: a standby gets a new copy of the data.
 
 use super::events::events;
-use super::{Frame, with_servers};
+use super::{Frame, procedure, with_servers};
 use crate::failure::Failure;
 use crate::output::{self, Meter, confirm};
 use crate::session::{Client, Intent, Session};
+use agent_core::cluster::PROCEDURE_LEVEL;
 use proto::control::CopyAnewRequest;
+use proto::procedure::{GetRequest, State};
 use std::time::{Duration, Instant};
 
 const ANSWER: Duration = Duration::from_secs(15);
@@ -70,9 +72,45 @@ async fn reinitialize(frame: &Frame, args: &Args) -> Result<(), Failure> {
         );
     }
     let began = Instant::now();
+    if cluster
+        .feature_level
+        .is_some_and(|level| level.level >= PROCEDURE_LEVEL)
+    {
+        let selector = GetRequest {
+            id: 0,
+            request: request.request,
+        };
+        let ended = procedure::watch(&frame.session, selector, |_| Ok(())).await?;
+        if ended.state() != State::Succeeded {
+            let prefix = format!("{name}: ");
+            return Err(not_copied(
+                name,
+                ended.detail.strip_prefix(&prefix).unwrap_or(&ended.detail),
+            ));
+        }
+    } else {
+        follow_events(frame, name, next_event).await?;
+    }
+    let seconds = began.elapsed().as_secs_f32();
+    output::step(
+        frame.format,
+        format!("{name}: reinitialized and streaming after {seconds:.1} s"),
+    )
+}
+
+fn not_copied(name: &str, why: &str) -> Failure {
+    Failure::Refused {
+        id: "not-copied".to_owned(),
+        message: format!("node \"{name}\": {why}"),
+        next: "Check the node with \"pgctl list\".".to_owned(),
+    }
+}
+
+/// Waits for a reinitialization that has no procedure record, because some agents are too old.
+async fn follow_events(frame: &Frame, name: &str, next_event: u64) -> Result<(), Failure> {
     let mut meter = Meter::of(name);
     let (mut started, mut set_aside) = (false, false);
-    let mut last_active = began;
+    let mut last_active = Instant::now();
     loop {
         tokio::time::sleep(LOOK).await;
         if !set_aside {
@@ -81,13 +119,7 @@ async fn reinitialize(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 match (event.kind.as_str(), event.text.strip_prefix(&prefix)) {
                     ("reinit-started", Some(_)) => started = true,
                     ("data-set-aside", Some(_)) => set_aside = true,
-                    ("reinit-failed", Some(why)) => {
-                        return Err(Failure::Refused {
-                            id: "not-copied".to_owned(),
-                            message: format!("node \"{name}\": {why}"),
-                            next: "Check the node with \"pgctl list\".".to_owned(),
-                        });
-                    }
+                    ("reinit-failed", Some(why)) => return Err(not_copied(name, why)),
                     _ => {}
                 }
             }
@@ -115,14 +147,7 @@ async fn reinitialize(frame: &Frame, args: &Args) -> Result<(), Failure> {
             continue;
         };
         if state == "streaming" {
-            drop(meter);
-            return output::step(
-                frame.format,
-                format!(
-                    "{name}: reinitialized and streaming after {:.1} s",
-                    began.elapsed().as_secs_f32()
-                ),
-            );
+            return Ok(());
         }
         meter.tell(state);
     }

@@ -1,17 +1,20 @@
 //! `pgctl restart`: servers are restarted one after the other, the primary last and by way of a switchover.
 
-use super::{Frame, with_servers};
+use super::{Frame, procedure, with_servers};
 use crate::failure::Failure;
 use crate::output::{self, confirm};
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::{to_come, utc};
+use agent_core::cluster::{PROCEDURE_LEVEL, RestartCandidate, RestartSelection};
 use proto::control::{Cluster, Member, RestartOrder, RestartServersRequest};
+use proto::procedure::{PlanRestartRequest, RestartPlan};
 use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(500);
-const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The age of a report excludes its time in transit, so the report can be this much older.
-const REPORT_TRANSIT: Duration = Duration::from_millis(500);
+/// How long an agent may take to start up.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The agent waits up to 10 s for the nodes to apply the current settings.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(15);
 /// After so long without news somebody may want to know why.
 const QUIET: Duration = Duration::from_secs(15);
 
@@ -56,13 +59,12 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         return cancel(frame).await;
     }
     let due = to_come("--at", args.at.as_deref())?;
-    let (cluster, unknown) = with_current_settings(frame, args).await?;
-    let plan = Plan::of(&cluster, args)?;
-    let changed = !plan.names.is_empty();
+    let plan = plan(&frame.session, args).await?;
+    let (changed, unknown) = (!plan.nodes.is_empty(), &plan.unconfirmed);
     if changed {
-        restart(frame, args, plan, due).await?;
+        restart(frame, args, &plan, due).await?;
     } else if unknown.is_empty() {
-        reject_overridden_settings(&cluster)?;
+        reject_overridden_settings(&plan)?;
         output::step(frame.format, "no restart is pending")?;
     }
     if unknown.is_empty() {
@@ -79,14 +81,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
 }
 
 /// Having nothing to restart is not a success if a cluster setting cannot take effect on any server.
-fn reject_overridden_settings(cluster: &Cluster) -> Result<(), Failure> {
-    let members = with_servers(cluster, &[])?;
-    let mut names = members.iter().flat_map(|member| &member.overridden_settings);
-    match names.find(|name| {
-        members
-            .iter()
-            .all(|member| member.overridden_settings.contains(name))
-    }) {
+fn reject_overridden_settings(plan: &RestartPlan) -> Result<(), Failure> {
+    match plan.overridden.first() {
         None => Ok(()),
         Some(name) => Err(Failure::Refused {
             id: "setting-overridden".to_owned(),
@@ -100,30 +96,54 @@ fn reject_overridden_settings(cluster: &Cluster) -> Result<(), Failure> {
     }
 }
 
-/// Reads the cluster's status. For `--pending`, waits for the selected nodes to apply the current settings, and also
-/// returns the names of those that did not.
-async fn with_current_settings(frame: &Frame, args: &Args) -> Result<(Cluster, Vec<String>), Failure> {
+async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
     let begun = Instant::now();
-    loop {
-        let waited = begun.elapsed();
-        let cluster = match loaded_cluster(&frame.session).await {
-            Err(Failure::Refused { id, .. }) if id == "unavailable" && waited < SETTINGS_TIMEOUT => {
+    let cluster = loop {
+        match loaded_cluster(session).await {
+            Err(Failure::Refused { id, .. }) if id == "unavailable" && begun.elapsed() < STARTUP_TIMEOUT => {
                 tokio::time::sleep(LOOK).await;
-                continue;
             }
-            answer => answer?,
-        };
-        let unknown: Vec<String> = with_servers(&cluster, &args.nodes)?
-            .into_iter()
-            .filter(|member| args.pending && !has_current_report(member, waited))
-            .filter(|member| !member.maintenance && member.fenced.is_none())
-            .map(|member| member.name.clone())
-            .collect();
-        if unknown.is_empty() || waited >= SETTINGS_TIMEOUT {
-            return Ok((cluster, unknown));
+            answer => break answer?,
         }
-        tokio::time::sleep(LOOK).await;
+    };
+    with_servers(&cluster, &args.nodes)?;
+    let request = PlanRestartRequest {
+        nodes: args.nodes.clone(),
+        pending: args.pending,
+        in_place: args.in_place,
+    };
+    let asked = async |mut client: procedure::Client| client.plan_restart(request.clone()).await;
+    let is_current = cluster
+        .feature_level
+        .as_ref()
+        .is_some_and(|level| level.level >= PROCEDURE_LEVEL);
+    match procedure::ask(&session.clone().at_least(PLAN_TIMEOUT), Intent::Read, asked).await {
+        Err(Failure::Unreachable { .. }) if !is_current => plan_for_older_agents(&cluster, args),
+        answer => answer,
     }
+}
+
+/// Agents of version 0.2.0 have no `PlanRestart`.
+fn plan_for_older_agents(cluster: &Cluster, args: &Args) -> Result<RestartPlan, Failure> {
+    let candidate = |member: &Member| RestartCandidate {
+        node: member.name.clone(),
+        is_primary: member.holder,
+        has_pending_restart: !member.pending_restart.is_empty(),
+        has_lowered: !member.lowered.is_empty(),
+    };
+    let candidates: Vec<_> = with_servers(cluster, &[])?.into_iter().map(candidate).collect();
+    let selection = RestartSelection {
+        nodes: &args.nodes,
+        only_pending: args.pending,
+        in_place: args.in_place,
+    };
+    let plan = agent_core::cluster::RestartPlan::new(&candidates, &selection);
+    Ok(RestartPlan {
+        nodes: plan.nodes,
+        in_place: plan.in_place,
+        primary: plan.primary.unwrap_or_default(),
+        ..RestartPlan::default()
+    })
 }
 
 /// An agent that has just started lists no members until it has applied its Raft log.
@@ -135,22 +155,14 @@ async fn loaded_cluster(session: &Session) -> Result<Cluster, Failure> {
     Ok(cluster)
 }
 
-/// Whether `pending_restart` is reliable for a command that started `waited` ago. An earlier report may come from an
-/// agent that has since restarted with another `node.toml`.
-fn has_current_report(member: &Member, waited: Duration) -> bool {
-    let age = member.report_age_ms.map(Duration::from_millis);
-    let recent = age.is_some_and(|age| age + REPORT_TRANSIT < waited);
-    member.settings_applied.is_none_or(|applied| applied && recent)
-}
-
-async fn restart(frame: &Frame, args: &Args, plan: Plan, due: Option<i64>) -> Result<(), Failure> {
-    if plan.primary.is_some() {
+async fn restart(frame: &Frame, args: &Args, plan: &RestartPlan, due: Option<i64>) -> Result<(), Failure> {
+    if !plan.primary.is_empty() {
         output::warn_unlogged("the restart");
     }
-    confirm(&plan.question(due), args.yes)?;
+    confirm(&question(plan, due), args.yes)?;
     let request = RestartServersRequest {
         request: Session::request_id(),
-        nodes: plan.names.clone(),
+        nodes: plan.nodes.clone(),
         due_unix_ms: due.map_or(0, i64::unsigned_abs),
         in_place: plan.in_place,
         cancel: false,
@@ -164,7 +176,7 @@ async fn restart(frame: &Frame, args: &Args, plan: Plan, due: Option<i64>) -> Re
                 utc(due.unsigned_abs())
             ),
         ),
-        None => follow(frame, &request.request, plan.names).await,
+        None => follow(frame, &request.request, plan.nodes.clone()).await,
     }
 }
 
@@ -191,57 +203,24 @@ async fn cancel(frame: &Frame) -> Result<(), Failure> {
     output::changed(frame.format, was)
 }
 
-/// Who is restarted, and how.
-struct Plan {
-    /// In their order.
-    names: Vec<String>,
-    primary: Option<String>,
-    in_place: bool,
-    /// What takes effect only in this way.
-    lowered: Vec<String>,
-}
-
-impl Plan {
-    fn of(cluster: &Cluster, args: &Args) -> Result<Plan, Failure> {
-        let all = with_servers(cluster, &[])?;
-        let mut chosen = with_servers(cluster, &args.nodes)?;
-        chosen.retain(|member| !args.pending || !member.pending_restart.is_empty());
-        let primary = chosen.iter().find(|member| member.holder).copied();
-        let lowered = primary.map(|member| member.lowered.clone()).unwrap_or_default();
-        if args.nodes.is_empty() && !lowered.is_empty() {
-            // Standbys follow: for them it waits for a restart once the primary has it.
-            chosen = all.clone();
+fn question(plan: &RestartPlan, due: Option<i64>) -> String {
+    let when = due.map(|due| format!(" at {}", utc(due.unsigned_abs())));
+    let price = match (plan.primary.as_str(), plan.in_place) {
+        ("", _) => String::new(),
+        (primary, true) if plan.lowered.is_empty() => {
+            format!(" {primary} stays the primary, and writes are unavailable while it restarts.")
         }
-        let in_place = primary.is_some() && (args.in_place || !lowered.is_empty() || all.len() == 1);
-        chosen.sort_by_key(|member| member.holder != in_place);
-        let name = |member: &Member| member.name.clone();
-        Ok(Plan {
-            names: chosen.into_iter().map(name).collect(),
-            primary: primary.map(name),
-            in_place,
-            lowered,
-        })
-    }
-
-    fn question(&self, due: Option<i64>) -> String {
-        let when = due.map(|due| format!(" at {}", utc(due.unsigned_abs())));
-        let price = match (&self.primary, self.in_place) {
-            (Some(primary), true) if self.lowered.is_empty() => {
-                format!(" {primary} stays the primary, and writes are unavailable while it restarts.")
-            }
-            (Some(primary), true) => format!(
-                " {} is lowered on the primary first: {primary} stays the primary, and writes are unavailable while it restarts.",
-                self.lowered.join(", ")
-            ),
-            (Some(primary), false) => format!(" Another node takes over from {primary}."),
-            (None, _) => String::new(),
-        };
-        format!(
-            "Restart {}, in this order{}?{price}",
-            self.names.join(", "),
-            when.unwrap_or_default()
-        )
-    }
+        (primary, true) => format!(
+            " {} is lowered on the primary first: {primary} stays the primary, and writes are unavailable while it restarts.",
+            plan.lowered.join(", ")
+        ),
+        (primary, false) => format!(" Another node takes over from {primary}."),
+    };
+    format!(
+        "Restart {}, in this order{}?{price}",
+        plan.nodes.join(", "),
+        when.unwrap_or_default()
+    )
 }
 
 /// Tells of each server that is back, and of the end.
@@ -298,70 +277,5 @@ pub fn restarts(order: &RestartOrder) -> String {
         ("", due) if due > 0 => format!("{left}, {}", utc(due)),
         ("", _) => format!("{left}: waiting until commits can proceed without the next node"),
         (turn, _) => format!("{left}; now restarting {turn}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn args() -> Args {
-        Args {
-            nodes: Vec::new(),
-            pending: true,
-            in_place: false,
-            at: None,
-            cancel: false,
-            yes: true,
-        }
-    }
-
-    fn member(name: &str, pending: &[&str], lowered: &[&str]) -> Member {
-        let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        Member {
-            name: name.to_owned(),
-            kind: "data".to_owned(),
-            holder: name == "n1",
-            pending_restart: texts(pending),
-            lowered: texts(lowered),
-            ..Member::default()
-        }
-    }
-
-    fn planned(members: [Member; 3]) -> (String, bool) {
-        let cluster = Cluster {
-            members: members.into(),
-            ..Cluster::default()
-        };
-        let plan = Plan::of(&cluster, &args()).expect("a plan");
-        (plan.names.join(" "), plan.in_place)
-    }
-
-    #[test]
-    fn a_report_from_before_the_command_does_not_count() {
-        let current = |applied, report_age_ms| {
-            let member = Member {
-                settings_applied: Some(applied),
-                report_age_ms,
-                ..Member::default()
-            };
-            has_current_report(&member, Duration::from_secs(1))
-        };
-        assert!(current(true, Some(100)));
-        assert!(!current(true, Some(1_100)));
-        assert!(!current(true, None));
-        assert!(!current(false, Some(100)));
-    }
-
-    #[test]
-    fn the_primary_comes_last_unless_something_was_lowered() {
-        let raised = ["n1", "n2", "n3"].map(|name| member(name, &["shared_buffers"], &[]));
-        assert_eq!(planned(raised), ("n2 n3 n1".to_owned(), false));
-        let lowered = ["max_connections"];
-        let primary = member("n1", &lowered, &lowered);
-        let rest = [primary, member("n2", &[], &[]), member("n3", &[], &[])];
-        assert_eq!(planned(rest), ("n1 n2 n3".to_owned(), true));
-        let nothing = ["n1", "n2", "n3"].map(|name| member(name, &[], &[]));
-        assert_eq!(planned(nothing), (String::new(), false));
     }
 }

@@ -314,7 +314,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         copies_files: args.version.copy_files,
     };
     let asked = async |mut client: Client| client.start(request.clone()).await;
-    let begun = ask(&globals.session()?, Intent::Write, asked).await?;
+    let begun = ask(&globals.session()?.at_least(LONG), Intent::Write, asked).await?;
     show(globals.output, &begun)
 }
 
@@ -323,6 +323,7 @@ async fn direct(globals: &Globals, order: &str) -> Result<(), Failure> {
         request: Session::request_id(),
         order: order.to_owned(),
         accept_data_loss: false,
+        ..Default::default()
     };
     let asked = async |mut client: Client| client.direct(request.clone()).await;
     let status = ask(&globals.session()?, Intent::Write, asked).await?;
@@ -385,6 +386,7 @@ async fn order(
         request: Session::request_id(),
         order: order.to_owned(),
         accept_data_loss,
+        ..Default::default()
     };
     let asked = async |mut client: Client| client.direct(request.clone()).await;
     let mut last = match ask(session, Intent::Write, asked).await {

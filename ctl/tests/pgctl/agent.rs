@@ -372,6 +372,7 @@ fn fence_layer(state: &str, detail: &str) -> wire::FenceLayer {
     wire::FenceLayer {
         state: state.to_owned(),
         detail: detail.to_owned(),
+        ..Default::default()
     }
 }
 
@@ -447,5 +448,6 @@ pub fn stage(phase: &str, succeeded: Option<bool>) -> Told {
         message: format!("it is {phase}"),
         elapsed_ms: 120,
         outcome,
+        ..Default::default()
     })
 }

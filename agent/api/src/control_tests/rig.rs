@@ -148,7 +148,10 @@ impl ServerHere for FakeServer {
     fn reload(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
-    fn copy_anew(&self, _delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
+    fn reinit_unrecorded(&self, _: Epoch, _: bool) {
+        panic!("the check has failed");
+    }
+    fn check_reinit(&self, _delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Err("it is the primary".to_owned()) })
     }
     fn refuses(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>> {
@@ -253,6 +256,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         level: 0,
         open_port: None,
         progress: None,
+        work: Vec::new(),
     }
 }
 

@@ -67,8 +67,11 @@ impl ClusterState {
             return outcome.clone();
         }
         let outcome = self.carry_out(command);
-        if command.concerns_the_gate() && !matches!(outcome, Err(_) | Ok(Applied::Unchanged)) {
-            self.revise();
+        if !matches!(outcome, Err(_) | Ok(Applied::Unchanged)) {
+            if command.concerns_the_gate() {
+                self.revise();
+            }
+            self.track_procedures(command);
         }
         if let Some(id) = request {
             self.requests.push_back((id, outcome.clone()));
@@ -217,17 +220,9 @@ impl ClusterState {
                 at,
             } => self.order_failover(request, *to, *accept_data_loss, *at),
             Command::DropFailoverOrder { request, why, at } => {
-                if self
-                    .failover_order
-                    .as_ref()
-                    .is_none_or(|order| order.request != *request)
-                {
-                    return Ok(Applied::Unchanged);
-                }
-                self.failover_order = None;
-                self.record(*at, "failover-order-dropped", why.clone());
-                Ok(Applied::Done)
+                Ok(self.drop_failover_order(request, why, *at))
             }
+            Command::Procedure { request, act, at } => self.change_procedure(request.as_ref(), act, *at),
             Command::FenceNode { node, reason, at, .. } => self.fence_node(*node, reason, *at),
             Command::UnfenceNode { node, at, .. } => self.unfence_node(*node, *at),
             Command::RecordStonith { proof, .. } => self.record_stonith(proof),
@@ -339,6 +334,9 @@ impl ClusterState {
             self.history.pop_front();
         }
         self.end_orders(change);
+        if change.cause == Cause::Restore {
+            self.retire_rollout("the cluster was restored to an earlier point", change.at);
+        }
         self.restore_after_grant(change);
         self.site_after_grant(change.at);
         Ok(Applied::Epoch { epoch })
@@ -479,6 +477,7 @@ impl Command {
             | Command::PlanSwitchover { request, .. }
             | Command::Restart { request, .. }
             | Command::Site { request, .. }
+            | Command::Procedure { request, .. }
             | Command::Restore { request, .. } => request.as_ref(),
             Command::Found { .. }
             | Command::AnnounceMember { .. }

@@ -261,6 +261,12 @@ pub enum Command {
         request: RequestId,
         at: WallTime,
     },
+    /// Changes a procedure of any kind. `request`: an operator's; from level 3 on.
+    Procedure {
+        request: Option<RequestId>,
+        act: Box<super::ProcedureAct>,
+        at: WallTime,
+    },
 }
 
 /// Why an epoch was granted.
@@ -347,43 +353,66 @@ pub struct EpochChange {
     pub decided: Option<super::Decided>,
 }
 
+/// Matches the commands that store their time in the field `at`.
+macro_rules! with_time {
+    ($at:ident) => {
+        Command::AddMember { at: $at, .. }
+            | Command::RemoveMember { at: $at, .. }
+            | Command::ReplaceMember { at: $at, .. }
+            | Command::ChooseCreator { at: $at, .. }
+            | Command::AdoptSystem { at: $at, .. }
+            | Command::OpenGate { at: $at, .. }
+            | Command::SyncBegin { at: $at, .. }
+            | Command::SyncDone { at: $at, .. }
+            | Command::ChangeSettings { at: $at, .. }
+            | Command::Pause { at: $at, .. }
+            | Command::Resume { at: $at, .. }
+            | Command::Maintenance { at: $at, .. }
+            | Command::StartSwitchover { at: $at, .. }
+            | Command::StopForSwitchover { at: $at, .. }
+            | Command::EndSwitchover { at: $at, .. }
+            | Command::CancelSwitchover { at: $at, .. }
+            | Command::OrderFailover { at: $at, .. }
+            | Command::DropFailoverOrder { at: $at, .. }
+            | Command::FenceNode { at: $at, .. }
+            | Command::UnfenceNode { at: $at, .. }
+            | Command::Rollout { at: $at, .. }
+            | Command::Restore { at: $at, .. }
+            | Command::RaiseLevel { at: $at, .. }
+            | Command::AdmitClients { at: $at, .. }
+            | Command::Upgrade { at: $at, .. }
+            | Command::TagMember { at: $at, .. }
+            | Command::ChangeAccess { at: $at, .. }
+            | Command::ChangeSecrets { at: $at, .. }
+            | Command::PlanSwitchover { at: $at, .. }
+            | Command::Restart { at: $at, .. }
+            | Command::Site { at: $at, .. }
+            | Command::Note { at: $at, .. }
+            | Command::Procedure { at: $at, .. }
+    };
+}
+
 impl Command {
+    /// When the command was proposed; `None` for commands that record no event.
+    pub(super) fn time(&self) -> Option<WallTime> {
+        match self {
+            with_time!(at) => Some(*at),
+            Command::ChangeEpoch(change) => Some(change.at),
+            Command::RecordStonith { proof, .. } => Some(proof.at),
+            Command::Duty(change) => change.time(),
+            Command::Found { .. }
+            | Command::AnnounceMember { .. }
+            | Command::Present { .. }
+            | Command::RecordPoolerPause { .. }
+            | Command::VotersSettled { .. } => None,
+        }
+    }
+
     /// The same command with its time filled in, for commands that the core made: it has no clock.
     #[must_use]
     pub fn at(mut self, now: WallTime) -> Command {
         match &mut self {
-            Command::AddMember { at, .. }
-            | Command::RemoveMember { at, .. }
-            | Command::ReplaceMember { at, .. }
-            | Command::ChooseCreator { at, .. }
-            | Command::AdoptSystem { at, .. }
-            | Command::OpenGate { at, .. }
-            | Command::SyncBegin { at, .. }
-            | Command::SyncDone { at, .. }
-            | Command::ChangeSettings { at, .. }
-            | Command::Pause { at, .. }
-            | Command::Resume { at, .. }
-            | Command::Maintenance { at, .. }
-            | Command::StartSwitchover { at, .. }
-            | Command::StopForSwitchover { at, .. }
-            | Command::EndSwitchover { at, .. }
-            | Command::CancelSwitchover { at, .. }
-            | Command::OrderFailover { at, .. }
-            | Command::DropFailoverOrder { at, .. }
-            | Command::FenceNode { at, .. }
-            | Command::UnfenceNode { at, .. }
-            | Command::Rollout { at, .. }
-            | Command::Restore { at, .. }
-            | Command::RaiseLevel { at, .. }
-            | Command::AdmitClients { at, .. }
-            | Command::Upgrade { at, .. }
-            | Command::TagMember { at, .. }
-            | Command::ChangeAccess { at, .. }
-            | Command::ChangeSecrets { at, .. }
-            | Command::PlanSwitchover { at, .. }
-            | Command::Restart { at, .. }
-            | Command::Site { at, .. }
-            | Command::Note { at, .. } => *at = now,
+            with_time!(at) => *at = now,
             Command::ChangeEpoch(change) => change.at = now,
             Command::RecordStonith { proof, .. } => proof.at = now,
             Command::Duty(change) => change.stamp(now),

@@ -191,6 +191,15 @@ impl DutyKind {
 }
 
 impl DutyChange {
+    pub(super) fn time(&self) -> Option<WallTime> {
+        match self {
+            DutyChange::Claim { duty } => Some(duty.claimed_at),
+            DutyChange::Seal { .. } => None,
+            DutyChange::End { record } => Some(record.ended),
+            DutyChange::Order { at, .. } | DutyChange::Skip { at, .. } => Some(*at),
+        }
+    }
+
     pub(super) fn stamp(&mut self, now: WallTime) {
         match self {
             DutyChange::Claim { duty } => duty.claimed_at = now,
@@ -360,6 +369,33 @@ impl ClusterState {
         }
         self.keep_record(record.clone());
         Ok(Applied::Done)
+    }
+
+    /// Ends a running job without another attempt for its scheduled time or request.
+    pub(super) fn cancel_job(&mut self, job: &Duty, why: &str, at: WallTime) -> Applied {
+        self.duties.running.remove(&job.kind);
+        self.duties.handled.insert(job.kind, job.due);
+        if self
+            .duties
+            .ordered
+            .get(&job.kind)
+            .is_some_and(|order| order.at == job.due)
+        {
+            self.duties.ordered.remove(&job.kind);
+        }
+        self.keep_record(DutyRecord {
+            kind: job.kind,
+            id: job.id.clone(),
+            node: self.name_of(job.node),
+            due: Some(job.due),
+            attempt: job.attempt,
+            began: job.claimed_at,
+            ended: at,
+            outcome: DutyOutcome::Skipped,
+            text: why.to_owned(),
+            drilled: Vec::new(),
+        });
+        Applied::Done
     }
 
     fn keep_record(&mut self, record: DutyRecord) {

@@ -1,7 +1,7 @@
 //! How clusters of two versions agree: the feature level, and grants whose gate is asked once.
 
 use super::apply::{Outcome, conflict};
-use super::{AUTO, Applied, Cause, ClusterState, Command, EpochChange, Rejected, gate};
+use super::{AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureAct, Rejected, gate};
 use crate::pg::TimelineId;
 use crate::reason::Reason;
 use crate::time::WallTime;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// * 0: commit 0b0d566.
 /// * 1: rules and pledges name data directories; a grant carries what its gate found.
 /// * 2: clients can be refused; major upgrades; switchovers at a time to come; tags, `sync_site`, PostgreSQL's own settings; pauses that end.
-/// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; more conflicts between procedures.
+/// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; procedure records and conflicts.
 pub const FEATURE_LEVEL: u64 = 3;
 
 /// What the coordinator's gate found, and in which state of the cluster.
@@ -149,6 +149,9 @@ impl ClusterState {
 impl Command {
     /// Whether the promotion gate looks at what it changes.
     pub(super) fn concerns_the_gate(&self) -> bool {
+        if let Command::Procedure { act, .. } = self {
+            return matches!(**act, ProcedureAct::Control { .. });
+        }
         !matches!(
             self,
             Command::Note { .. }

@@ -2,7 +2,7 @@
 
 use super::apply::{Outcome, conflict};
 use super::{
-    Applied, ClusterState, FailoverOrder, MemberKind, Procedure, Switchover, SwitchoverOutcome,
+    Applied, ClusterState, FailoverOrder, MemberKind, ProcedureKind, Switchover, SwitchoverOutcome,
     SwitchoverPhase,
 };
 use crate::ids::{NodeId, RequestId};
@@ -16,7 +16,7 @@ impl ClusterState {
                 "cannot switch over: the cluster has no primary; see \"pgctl explain\"",
             ));
         };
-        self.admit(Procedure::Switchover)?;
+        self.admit(ProcedureKind::Switchover)?;
         if let Some(running) = &self.switchover {
             return Err(conflict(
                 "switchover-running",
@@ -96,6 +96,18 @@ impl ClusterState {
         }
     }
 
+    pub(super) fn drop_failover_order(&mut self, request: &RequestId, why: &str, at: WallTime) -> Applied {
+        if self
+            .failover_order
+            .take_if(|order| order.request == *request)
+            .is_none()
+        {
+            return Applied::Unchanged;
+        }
+        self.record(at, "failover-order-dropped", why.to_owned());
+        Applied::Done
+    }
+
     pub(super) fn order_failover(
         &mut self,
         request: &RequestId,
@@ -109,7 +121,7 @@ impl ClusterState {
                 "cannot fail over: the cluster has no primary; see \"pgctl explain\"",
             ));
         };
-        self.admit(Procedure::ManualFailover)?;
+        self.admit(ProcedureKind::ManualFailover)?;
         if holder == to {
             return Err(conflict(
                 "already-primary",

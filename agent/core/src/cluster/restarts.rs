@@ -1,7 +1,7 @@
 //! Servers that an operator wants restarted, one after the other.
 
 use super::apply::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind, Procedure, Switchover, SwitchoverPhase};
+use super::{Applied, ClusterState, MemberKind, ProcedureKind, Switchover, SwitchoverPhase};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -62,6 +62,9 @@ impl ClusterState {
         act: &RestartAct,
         at: WallTime,
     ) -> Outcome {
+        let restart = self.restart.as_ref();
+        let paused =
+            restart.is_some_and(|order| self.procedures.is_paused(ProcedureKind::Restart, &order.request));
         let Some(order) = &mut self.restart else {
             return match (act, request) {
                 (RestartAct::Order { nodes, due, in_place }, Some(request)) => {
@@ -86,7 +89,7 @@ impl ClusterState {
                 "a restart is already in progress or scheduled; see \"pgctl status\", or run \"pgctl \
                  restart --cancel\"",
             )),
-            RestartAct::Begin { node } if order.turn.is_none() && order.left.contains(node) => {
+            RestartAct::Begin { node } if order.turn.is_none() && order.left.contains(node) && !paused => {
                 order.turn = Some(*node);
                 let stays = order.in_place && self.holder == Some(*node) && self.switchover.is_none();
                 let switchover = order.switchover();
@@ -128,7 +131,7 @@ impl ClusterState {
 
     fn order_restart(&mut self, order: RestartOrder, at: WallTime) -> Outcome {
         if order.due.is_none() {
-            self.admit(Procedure::Restart)?;
+            self.admit(ProcedureKind::Restart)?;
         }
         let is_data = |node: &NodeId| {
             let member = self.members.get(node);

@@ -255,7 +255,7 @@ impl ClusterState {
                 "cannot restore in place before the cluster is bootstrapped; use \"pgctl restore --into\"",
             ));
         }
-        self.admit(super::Procedure::Restore)?;
+        self.admit(super::ProcedureKind::Restore)?;
         let name = self.name_of(node);
         match self.members.get(&node) {
             None => {

@@ -201,6 +201,7 @@ mod tests {
             level: 0,
             open_port: None,
             progress: None,
+            work: Vec::new(),
         }
     }
 

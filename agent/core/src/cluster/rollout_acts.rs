@@ -3,7 +3,8 @@
 use super::apply::{Outcome, conflict};
 use super::rollout::{MESSAGE_MAX, PAST_KEPT};
 use super::{
-    Applied, ClusterState, Rejected, Rollout, RolloutAct, RolloutPhase, RolloutPlan, StepIntent, StepReport,
+    Applied, ClusterState, PROCEDURE_LEVEL, ProcedureKind, Rejected, Rollout, RolloutAct, RolloutPhase,
+    RolloutPlan, StepIntent, StepReport,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
@@ -111,6 +112,7 @@ impl ClusterState {
         if let Some(why) = plan.too_large() {
             return Err(conflict("bad-rollout", why));
         }
+        self.admit(ProcedureKind::Rollout)?;
         if let Some(current) = &self.rollouts.current {
             if !current.phase.ended() {
                 let message = format!(
@@ -120,11 +122,7 @@ impl ClusterState {
                 );
                 return Err(conflict("rollout-under-way", message));
             }
-            let past = current.past();
-            self.rollouts.past.push_back(past);
-            while self.rollouts.past.len() > PAST_KEPT {
-                self.rollouts.past.pop_front();
-            }
+            self.move_rollout_to_history();
         }
         self.rollouts.current = Some(Rollout {
             id: request.clone(),
@@ -141,6 +139,36 @@ impl ClusterState {
         );
         self.record(at, "rollout-started", text);
         Ok(Applied::Done)
+    }
+
+    fn move_rollout_to_history(&mut self) {
+        let past = self.rollouts.current.take().map(|rollout| rollout.past());
+        self.rollouts.past.extend(past);
+        while self.rollouts.past.len() > PAST_KEPT {
+            self.rollouts.past.pop_front();
+        }
+    }
+
+    /// Keeps the last rollout from being repeated on data that an operator has deliberately replaced. Its missing
+    /// steps would otherwise look like steps that a failover has lost.
+    pub(super) fn retire_rollout(&mut self, why: &str, at: WallTime) {
+        let Some(rollout) = self
+            .rollouts
+            .current
+            .as_mut()
+            .filter(|_| self.level >= PROCEDURE_LEVEL)
+        else {
+            return;
+        };
+        if rollout.phase.ended() {
+            return self.move_rollout_to_history();
+        }
+        rollout.phase = RolloutPhase::Aborted;
+        rollout.intent = None;
+        rollout.ended = Some(at);
+        rollout.message = format!("aborted: {why}; run \"pgctl ddl janitor\" to find what it left behind");
+        let text = rollout.message.clone();
+        self.record(at, "rollout-aborted", text);
     }
 
     fn current_rollout(&mut self, id: &RequestId) -> Result<&mut Rollout, Rejected> {

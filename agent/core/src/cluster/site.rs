@@ -5,7 +5,7 @@
 //! that brings its data. What was granted before says nothing of the line that was followed meanwhile.
 
 use super::apply::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind, Procedure, Rejected, UPGRADE_LEVEL};
+use super::{Applied, ClusterState, MemberKind, ProcedureKind, Rejected, UPGRADE_LEVEL};
 use crate::ids::{Epoch, NodeId};
 use crate::redact::Secret;
 use crate::time::WallTime;
@@ -130,7 +130,7 @@ impl ClusterState {
             self.record(at, "site-changed", format!("the source cluster is now {site}"));
             return Ok(Applied::Done);
         }
-        self.admit(Procedure::SiteFollow)?;
+        self.admit(ProcedureKind::SiteFollow)?;
         if self.holder.is_none() {
             return Err(conflict(
                 "no-primary-yet",
@@ -176,6 +176,7 @@ impl ClusterState {
         self.sync.clear();
         self.restart = None;
         self.planned_switchover = None;
+        self.retire_rollout("the cluster became a standby cluster", at);
         self.record(at, "site-stopped", text);
         Ok(Applied::Done)
     }
@@ -204,6 +205,7 @@ impl ClusterState {
     }
 
     fn take_over(&mut self, at: WallTime) -> Outcome {
+        self.admit(ProcedureKind::SitePromote)?;
         let has_data = self.system_id.is_some();
         let following = self.following.as_mut().ok_or_else(not_following)?;
         match following.phase {

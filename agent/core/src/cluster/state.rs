@@ -123,6 +123,9 @@ pub struct ClusterState {
     /// The PgBouncer databases that each agent may have paused; from level 3 on.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pooler_pauses: BTreeMap<NodeId, super::PoolerPause>,
+    /// From level 3 on.
+    #[serde(default, skip_serializing_if = "super::Procedures::is_empty")]
+    pub procedures: super::Procedures,
 }
 
 /// What an older agent does not know is written only where it says something.

@@ -6,7 +6,7 @@
 //! see [`super::upgrade_in_place`].
 
 use super::apply::{Outcome, conflict};
-use super::{Admission, Applied, ClusterState, Procedure, Transfer};
+use super::{Admission, Applied, ClusterState, ProcedureKind, Transfer};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::redact::Secret;
 use crate::time::WallTime;
@@ -267,7 +267,7 @@ impl ClusterState {
                 transfer,
                 copies_files,
             } => {
-                self.admit(Procedure::Upgrade)?;
+                self.admit(ProcedureKind::Upgrade)?;
                 let Some(id) = request else {
                     return Err(conflict("no-request", "an upgrade requires a request ID"));
                 };

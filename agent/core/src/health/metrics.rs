@@ -18,6 +18,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     server(&mut page, &facts);
     archive(&mut page, &facts);
     cluster(&mut page, &facts);
+    procedures(&mut page, &facts);
     page.into_text()
 }
 
@@ -75,6 +76,23 @@ fn agent(page: &mut Page, facts: &Facts<'_>) {
     }
     let leads = snapshot.raft_leader == Some(snapshot.node);
     page.gauge("pgctl_raft_leader", "1 on the Raft leader.", truth(leads));
+}
+
+fn procedures(page: &mut Page, facts: &Facts<'_>) {
+    let state = &facts.snapshot.state;
+    let series = state.procedures.unfinished().map(|record| {
+        let labels = vec![
+            ("id", record.id.to_string()),
+            ("kind", record.key.kind.name().to_owned()),
+            ("state", state.procedure_status(record).state.name().to_owned()),
+        ];
+        (labels, truth(record.error.is_some()))
+    });
+    page.labelled(
+        "pgctl_procedure_failing",
+        "For each procedure in progress: 1 if the last attempt at its current step failed.",
+        series,
+    );
 }
 
 fn lease(page: &mut Page, facts: &Facts<'_>) {

@@ -197,6 +197,17 @@ pub fn server_log(log: &str) -> String {
     log.lines().map(redact).collect::<Vec<_>>().join("\n")
 }
 
+/// The status or error of a procedure, which can include the error output of `psql` or `pg_dump`.
+#[must_use]
+pub fn status_message(message: &str) -> String {
+    let lines = message.split('\n').map(|line| match line.split_once(": ...") {
+        // libpq shortens a long statement, and may cut off the keyword before a secret.
+        Some((label, _)) if label.starts_with("LINE ") => format!("{label}: {MASK}"),
+        _ => line.to_owned(),
+    });
+    text(&lines.collect::<Vec<_>>().join("\n"))
+}
+
 /// A stored event or audit record. Released versions wrote `KEY: OLD -> NEW; ...` in cleartext.
 #[must_use]
 pub fn record(input: &str) -> String {

@@ -185,3 +185,18 @@ proptest! {
         let _ = (rejected_line(&input, &input), setting("archive_command", &input));
     }
 }
+
+#[test]
+fn errors_of_psql_lose_their_secrets() {
+    for detail in [
+        "DETAIL:  host=a password=MARKER",
+        "LINE 1: ALTER ROLE r PASSWORD 'MARKER'",
+        "LINE 1: ...rd 'MARKER', port 'x')",
+    ] {
+        let message = super::status_message(&format!("psql failed\n{detail}"));
+        assert!(
+            message.starts_with("psql failed") && !message.contains("MARKER"),
+            "{message}"
+        );
+    }
+}

@@ -61,6 +61,7 @@ impl World {
             level: if it.old { 0 } else { FEATURE_LEVEL },
             open_port: None,
             progress: None,
+            work: Vec::new(),
         }
     }
 

@@ -6,7 +6,7 @@ use crate::fixtures::{
 };
 use crate::restore::to;
 use agent_core::cluster::{
-    ClusterState, Command, EpochChange, FEATURE_LEVEL, Pause, PlannedSwitchover, PoolerPause, Procedure,
+    ClusterState, Command, EpochChange, FEATURE_LEVEL, Pause, PlannedSwitchover, PoolerPause, ProcedureKind,
     Rejected, Release, RestartAct, RestoreAct, SyncMode, SyncSite, UpgradeAct, choose_target,
 };
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide, switchover_checks};
@@ -305,10 +305,10 @@ fn new_conflicts_apply_only_once_every_agent_knows_them() {
     let mut paused = serving(SyncMode::Quorum);
     pause(&mut paused);
     assert_eq!(
-        refusal_id(paused.may_start(Procedure::Reinit)).as_deref(),
+        refusal_id(paused.may_start(ProcedureKind::Reinit)).as_deref(),
         Some("paused")
     );
-    assert!(paused.may_start(Procedure::ManualFailover).is_ok());
+    assert!(paused.may_start(ProcedureKind::ManualFailover).is_ok());
 }
 
 #[test]

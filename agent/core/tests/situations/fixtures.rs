@@ -286,6 +286,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
         level: 0,
         open_port: None,
         progress: None,
+        work: Vec::new(),
     }
 }
 

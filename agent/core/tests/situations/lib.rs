@@ -17,6 +17,7 @@ mod handover;
 mod mangled_reports;
 mod node;
 mod pg_upgrade;
+mod procedures;
 mod purpose;
 mod restarts;
 mod restore;

@@ -17,9 +17,12 @@ async fn janitor(stage: &Stage, repair: bool) -> Vec<Leftover> {
         fate: Fate::none(),
     };
     let epoch = visitor.group.state.borrow().epoch;
-    let rollouts = Rollouts::new(Arc::new(seat), Some(Arc::new(visitor.server)), move || {
-        Some(epoch)
-    });
+    let rollouts = Rollouts::new(
+        Arc::new(seat),
+        Some(Arc::new(visitor.server)),
+        move || Some(epoch),
+        Default::default(),
+    );
     let mut client = RolloutClient::new(RolloutService::server(rollouts));
     let request = JanitorRequest {
         database: super::stage::DATABASE.to_owned(),
@@ -101,9 +104,12 @@ fn a_schema_dump_has_no_password() {
             fate: Fate::none(),
         };
         let epoch = visitor.group.state.borrow().epoch;
-        let rollouts = Rollouts::new(Arc::new(seat), Some(Arc::new(visitor.server)), move || {
-            Some(epoch)
-        });
+        let rollouts = Rollouts::new(
+            Arc::new(seat),
+            Some(Arc::new(visitor.server)),
+            move || Some(epoch),
+            Default::default(),
+        );
         let mut client = RolloutClient::new(RolloutService::server(rollouts));
         let request = SchemaRequest {
             database: super::stage::DATABASE.to_owned(),

@@ -248,7 +248,12 @@ impl Stage {
             group: self.group.clone(),
             fate: Arc::clone(fate),
         };
-        let rollouts = Rollouts::new(Arc::new(seat), Some(Arc::new(server)), move || Some(epoch));
+        let rollouts = Rollouts::new(
+            Arc::new(seat),
+            Some(Arc::new(server)),
+            move || Some(epoch),
+            Default::default(),
+        );
         let (_stop, stopped) = watch::channel(false);
         let mut states = self.group.state.subscribe();
         let rests = states.wait_for(|state| {

@@ -60,6 +60,7 @@ pub async fn direct(globals: &Globals, order: &str, undo: bool) -> Result<(), Fa
         request: Session::request_id(),
         order: order.to_owned(),
         undo,
+        ..Default::default()
     };
     let session = globals.session()?;
     let order = async |mut client: agents::Client| client.direct(request.clone()).await;

@@ -17,6 +17,7 @@ mod exit_codes;
 mod expansions;
 mod failover;
 mod fence_devices;
+mod grpc_clients;
 mod guard;
 mod hangs;
 mod in_place;
@@ -37,6 +38,7 @@ mod pg_upgrade_swap;
 mod pki;
 #[path = "../plain/mod.rs"]
 mod plain;
+mod procedures;
 mod production;
 mod promotion;
 mod receipts;

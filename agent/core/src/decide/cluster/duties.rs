@@ -2,7 +2,7 @@
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{
-    BackupSourceRule, Command, Duty, DutyChange, DutyKind, DutyOutcome, DutyRecord, Settings,
+    BackupSourceRule, Command, Duty, DutyChange, DutyKind, DutyOutcome, DutyRecord, ProcedureKind, Settings,
 };
 use crate::decide::Decision;
 use crate::ids::NodeId;
@@ -31,11 +31,9 @@ const PRIMARY_AFTER_MS: u64 = 600_000;
 
 /// What to do about scheduled work, if anything.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
-    if view.state.pause.is_some() {
-        return None;
-    }
     let decided = DutyKind::ALL
         .into_iter()
+        .filter(|kind| view.state.may_start(ProcedureKind::Job(*kind)).is_ok())
         .filter_map(|kind| match view.state.duties.running.get(&kind) {
             Some(running) => watch(view, running),
             None => begin(view, kind),

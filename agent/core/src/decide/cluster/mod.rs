@@ -9,6 +9,7 @@ mod heard;
 mod level;
 mod pauses;
 mod planned;
+mod procedures;
 mod restarts;
 mod restoring;
 mod site;
@@ -140,6 +141,7 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     }
     match view.state.holder {
         None => level::raise(view)
+            .or_else(|| procedures::decide(view))
             .or_else(|| site::decide(view))
             .unwrap_or_else(|| creation::decide(view)),
         Some(holder) => {
@@ -161,6 +163,7 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
             let mut decision = failover::mend_stray_pledge(view, holder)
                 .or_else(|| level::raise(view))
                 .or_else(|| level::name_the_data(view, holder))
+                .or_else(|| procedures::decide(view))
                 .or_else(|| planned::decide(view))
                 .or_else(|| restarts::decide(view, holder))
                 .or_else(|| duties::decide(view))

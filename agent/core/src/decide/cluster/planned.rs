@@ -1,7 +1,7 @@
 //! Begins a switchover that was planned, when its time has come.
 
 use super::{ClusterAction, CoordinatorView};
-use crate::cluster::{Command, choose_target, keeps_all_slots};
+use crate::cluster::{Command, ProcedureKind, choose_target, keeps_all_slots};
 use crate::decide::Decision;
 use crate::time::WallTime;
 
@@ -38,8 +38,13 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         None => choose_target(&view.state, &view.reports, age),
     };
     let target = to.and_then(|to| keeps_all_slots(&view.state, &view.reports, to).map(|()| to));
+    let paused = view
+        .state
+        .procedures
+        .is_paused(ProcedureKind::Switchover, &planned.becomes());
     let target = match &view.state.pause {
         Some(_) => Err("the cluster is paused".to_owned()),
+        None if paused => Err("the switchover is paused".to_owned()),
         None => target.map_err(|unfit| unfit.to_string()),
     };
     if now > planned.due.0.saturating_add(LATEST_MS) {

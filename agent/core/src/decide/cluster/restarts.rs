@@ -2,14 +2,16 @@
 
 use super::planned::LATEST_MS;
 use super::{ClusterAction, CoordinatorView};
-use crate::cluster::{Command, RestartAct, RestartOrder, choose_target, keeps_all_slots};
+use crate::cluster::{
+    Command, ProcedureKind, RestartAct, RestartCandidate, RestartOrder, RestartPlan, RestartSelection,
+    choose_target, keeps_all_slots,
+};
 use crate::decide::Decision;
 use crate::ids::{NodeId, RequestId};
 use crate::reason::Reason;
 use crate::schedule::Schedule;
 use crate::time::WallTime;
 use crate::view::{PrimaryView, Server};
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A restart ends if a node that it still needs has not reported for this long.
@@ -49,18 +51,28 @@ fn by_schedule(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
     {
         return None;
     }
-    let server = |node: NodeId| view.fresh(node).and_then(|report| report.pg.as_ref());
-    let all: BTreeSet<NodeId> = state.data_members().map(|(node, _)| node).collect();
-    let waits = |node: &NodeId| server(*node).is_some_and(|pg| !pg.pending_restart.is_empty());
-    let waiting: BTreeSet<NodeId> = all.iter().copied().filter(waits).collect();
-    if waiting.is_empty() {
+    let candidate = |(node, _)| {
+        let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
+        RestartCandidate {
+            node,
+            is_primary: node == holder,
+            has_pending_restart: pg.is_some_and(|pg| !pg.pending_restart.is_empty()),
+            has_lowered: pg.is_some_and(|pg| !pg.lowered.is_empty()),
+        }
+    };
+    let all: Vec<_> = state.data_members().map(candidate).collect();
+    let selection = RestartSelection {
+        nodes: &[],
+        only_pending: true,
+        in_place: false,
+    };
+    let plan = RestartPlan::new(&all, &selection);
+    if plan.nodes.is_empty() {
         return None;
     }
-    // What was lowered is lowered on the primary first, and then on all.
-    let lowered = server(holder).is_some_and(|pg| !pg.lowered.is_empty());
     let act = RestartAct::Order {
-        in_place: waiting.contains(&holder) && (lowered || all.len() == 1),
-        nodes: if lowered { all } else { waiting },
+        in_place: plan.in_place,
+        nodes: plan.nodes.into_iter().collect(),
         due: Some(WallTime(due)),
     };
     let command = Command::Restart {
@@ -87,10 +99,15 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
         return None;
     }
     let paused = view.state.pause.is_some();
+    let held = view
+        .state
+        .procedures
+        .is_paused(ProcedureKind::Restart, &order.request);
     let late = due > 0 && now > due.saturating_add(LATEST_MS);
     if late && order.turn.is_none() {
         let obstacle = match whose_turn(view, holder, order) {
             _ if paused => Some(": the cluster is paused".to_owned()),
+            _ if held => Some(": the restart is paused".to_owned()),
             // One slow shutdown can outlast the window, and the synchronous set must then still settle.
             Err(_) if has_begun(view) && all_stream(view, holder) => None,
             Err(reason) => Some(format!(": {}", reason.found)),
@@ -103,7 +120,7 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
             ));
         }
     }
-    if paused {
+    if paused || (held && order.turn.is_none()) {
         return None;
     }
     let end_if_lost = |node: NodeId| {
@@ -160,7 +177,7 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
     })
 }
 
-fn is_lost(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+pub(super) fn is_lost(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let last_report = view.reports.reports.get(&node).map(|(at, _)| *at);
     let silent_since = last_report.max(view.memory.epoch_since);
     silent_since.is_some_and(|since| view.now.since(since) > NODE_LOST_AFTER)
@@ -276,7 +293,7 @@ fn primary<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Option<&'a Prim
 }
 
 /// By the node's own word: the primary may not have noticed yet that the old connection is gone.
-fn streams(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+pub(super) fn streams(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
     let receiver = pg.and_then(|pg| match &pg.server {
         Server::Standby(standby) => standby.receiver.as_ref(),

@@ -12,6 +12,7 @@ mod effects;
 mod fenced;
 mod paused;
 mod primary;
+mod reinit;
 mod replay;
 mod restarts;
 mod restoring;
@@ -27,6 +28,7 @@ pub use ailing::{AILMENTS, give_way};
 pub use at_work::decide_at_work;
 pub use copying::{LOOK_FOR_A_BACKUP, Rung};
 pub use effects::Effect;
+pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};
 
 use super::Decision;

@@ -18,7 +18,7 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
             "PostgreSQL is not running",
             "Run \"pgctl resume\", or start PostgreSQL manually.",
         ),
-        Server::Standby(_) if stops && !view.memory.copy_ordered => {
+        Server::Standby(_) if stops && !view.reinit_is_due() => {
             ("the standby needs a restart", "Run \"pgctl resume\".")
         }
         _ => return decision,

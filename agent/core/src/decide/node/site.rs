@@ -68,9 +68,7 @@ fn run(view: &NodeView<'_>, lead: NodeId, outside: &Upstream, conf: Conf) -> Dec
     match &view.pg.server {
         Server::NoData => copy(view, lead, outside),
         Server::Down => bring_back(view, outside, conf),
-        Server::Standby(_) if view.memory.copy_ordered => {
-            set_aside(outside, "reinitialization was requested".to_owned())
-        }
+        Server::Standby(_) if view.reinit_is_due() => set_aside(outside, super::REINIT_REQUESTED.to_owned()),
         Server::Standby(_) if view.conf.as_ref() != Some(&conf) => Decision::act(
             "follow-the-other-site",
             NodeAction::Configure { conf, lineage: None },
@@ -160,8 +158,8 @@ fn set_aside(outside: &Upstream, why: String) -> Decision<NodeAction> {
 }
 
 fn bring_back(view: &NodeView<'_>, outside: &Upstream, conf: Conf) -> Decision<NodeAction> {
-    if view.memory.copy_ordered {
-        return set_aside(outside, "reinitialization was requested".to_owned());
+    if view.reinit_is_due() {
+        return set_aside(outside, super::REINIT_REQUESTED.to_owned());
     }
     if let Err(at) = view.may_retry() {
         return failed(view).again(at, "try again");

@@ -22,8 +22,8 @@ const REPLAYS: Duration = Duration::from_secs(10);
 pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     let pledged = view.pledge > epoch;
-    if view.memory.copy_ordered && !pledged && matches!(view.pg.server, Server::Standby(_) | Server::Down) {
-        return copy_anew(view, holder, "reinitialization was requested");
+    if view.reinit_is_due() && !pledged && matches!(view.pg.server, Server::Standby(_) | Server::Down) {
+        return copy_anew(view, holder, super::REINIT_REQUESTED);
     }
     match &view.pg.server {
         Server::Primary(_) => Decision::act(

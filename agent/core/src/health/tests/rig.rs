@@ -147,6 +147,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         level: 0,
         open_port: None,
         progress: None,
+        work: Vec::new(),
     }
 }
 

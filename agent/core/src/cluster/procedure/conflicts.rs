@@ -2,23 +2,9 @@
 //!
 //! Automatic failover is not a procedure, and nothing here can block it.
 
-use super::apply::conflict;
-use super::{ClusterState, Rejected, SitePhase, UpgradePhase};
-
-/// The feature level from which every agent applies the whole table.
-const TABLE_LEVEL: u64 = 3;
-
-/// A long operation that an operator starts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Procedure {
-    Switchover,
-    ManualFailover,
-    Restart,
-    Reinit,
-    Restore,
-    Upgrade,
-    SiteFollow,
-}
+use super::{PROCEDURE_LEVEL, ProcedureKind};
+use crate::cluster::apply::conflict;
+use crate::cluster::{ClusterState, Rejected, SitePhase, UpgradePhase};
 
 /// A condition of the cluster that can block a procedure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,39 +34,50 @@ const CONDITIONS: [Condition; 7] = [
 
 /// The feature level from which `condition` blocks `procedure`; `None` if it never does. Released agents and logs
 /// contain only the entries of level 0.
-fn blocks(condition: Condition, procedure: Procedure) -> Option<u64> {
-    use Procedure::{ManualFailover, Reinit, Restart, Restore, SiteFollow, Switchover, Upgrade};
-    let (always, new) = (Some(0), Some(TABLE_LEVEL));
+fn blocks(condition: Condition, procedure: ProcedureKind) -> Option<u64> {
+    use ProcedureKind::{
+        Job, ManualFailover, PasswordRotation, Reinit, Restart, Restore, Rollout, SiteFollow, SitePromote,
+        Switchover, Upgrade,
+    };
+    let (always, new) = (Some(0), Some(PROCEDURE_LEVEL));
     match condition {
         Condition::Restore => match procedure {
             Switchover | ManualFailover | Restore | Upgrade | SiteFollow => always,
-            Restart | Reinit => new,
+            Restart | Reinit | Rollout | Job(_) => new,
+            // Leaked passwords must be replaceable at any time.
+            SitePromote | PasswordRotation => None,
         },
         Condition::ChangeOfPrimary => match procedure {
             Restore | SiteFollow => always,
             Switchover | ManualFailover | Restart | Reinit | Upgrade => None,
+            Rollout | SitePromote | PasswordRotation | Job(_) => None,
         },
         Condition::Cutover => match procedure {
-            Switchover | Restart | Reinit => new,
+            Switchover | Restart | Reinit | Rollout => new,
             ManualFailover | Restore | Upgrade | SiteFollow => None,
+            SitePromote | PasswordRotation | Job(_) => None,
         },
         Condition::Upgrade => match procedure {
             SiteFollow => always,
             Restore => new,
             Switchover | ManualFailover | Restart | Reinit | Upgrade => None,
+            Rollout | SitePromote | PasswordRotation | Job(_) => None,
         },
         Condition::SiteChange => match procedure {
             Switchover | ManualFailover | Restart | Reinit | Restore | Upgrade => new,
-            SiteFollow => None,
+            Rollout | SitePromote | Job(_) => new,
+            SiteFollow | PasswordRotation => None,
         },
         Condition::StandbyCluster => match procedure {
-            Restart | Upgrade => new,
+            Restart | Upgrade | Rollout | Job(_) => new,
             // The first three need a primary, and report that it is missing.
             Switchover | ManualFailover | Restore | Reinit | SiteFollow => None,
+            SitePromote | PasswordRotation => None,
         },
         Condition::Pause => match procedure {
-            Restart | Reinit => new,
+            Restart | Reinit | Job(_) => new,
             Switchover | ManualFailover | Restore | Upgrade | SiteFollow => None,
+            Rollout | SitePromote | PasswordRotation => None,
         },
     }
 }
@@ -148,16 +145,16 @@ impl ClusterState {
     ///
     /// # Errors
     /// The first condition that blocks it.
-    pub fn may_start(&self, procedure: Procedure) -> Result<(), Rejected> {
-        self.check_conflicts(procedure, TABLE_LEVEL)
+    pub fn may_start(&self, procedure: ProcedureKind) -> Result<(), Rejected> {
+        self.check_conflicts(procedure, PROCEDURE_LEVEL)
     }
 
     /// The same for `apply`, which must reach the same result on every agent of the cluster.
-    pub(super) fn admit(&self, procedure: Procedure) -> Result<(), Rejected> {
+    pub(in crate::cluster) fn admit(&self, procedure: ProcedureKind) -> Result<(), Rejected> {
         self.check_conflicts(procedure, self.level)
     }
 
-    fn check_conflicts(&self, procedure: Procedure, level: u64) -> Result<(), Rejected> {
+    fn check_conflicts(&self, procedure: ProcedureKind, level: u64) -> Result<(), Rejected> {
         let applies = |condition: &Condition| {
             blocks(*condition, procedure).is_some_and(|since| since <= level) && condition.holds(self)
         };

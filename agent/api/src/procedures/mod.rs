@@ -1,0 +1,237 @@
+//! The gRPC service for procedures of every kind.
+
+mod describe;
+mod restart_plan;
+
+use crate::admit::earlier;
+use crate::{refusal, visibility};
+use agent_core::cluster::{
+    ClusterState, Command, PROCEDURE_LEVEL, ProcedureAct, ProcedureControl, ProcedureKind, ProcedureRecord,
+};
+use agent_ports::links::Visitor;
+use agent_ports::refusal::request_id;
+use agent_ports::wall_time::stamp;
+use agent_ports::{Consensus, Overview};
+use proto::procedure as wire;
+use proto::procedure::procedures_server::{Procedures, ProceduresServer};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status};
+
+const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+/// How long this agent may lag behind the one that accepted a request.
+const APPLIED_WITHIN: Duration = Duration::from_secs(1);
+/// How often `Watch` samples the progress within a step.
+const SAMPLE: Duration = Duration::from_millis(500);
+
+/// Answers on any node.
+#[derive(Clone)]
+pub struct ProcedureService {
+    pub(crate) consensus: Arc<dyn Consensus>,
+    pub(crate) overview: Arc<dyn Overview>,
+}
+
+impl ProcedureService {
+    /// The service as tonic's router takes it.
+    #[must_use]
+    pub fn server(
+        consensus: Arc<dyn Consensus>,
+        overview: Arc<dyn Overview>,
+    ) -> ProceduresServer<ProcedureService> {
+        ProceduresServer::new(ProcedureService { consensus, overview })
+    }
+
+    /// The selected record, with the state that contains it.
+    async fn find(
+        &self,
+        selector: &wire::GetRequest,
+    ) -> Result<(Arc<ClusterState>, ProcedureRecord), Status> {
+        if (selector.id == 0) == selector.request.is_empty() {
+            return Err(refusal::invalid(
+                "bad-procedure",
+                "specify either a procedure ID or a request ID",
+                "",
+            ));
+        }
+        let find = |state: &ClusterState| {
+            let selected = |record: &&ProcedureRecord| match selector.id {
+                0 => record.key.request == selector.request,
+                id => record.id == id,
+            };
+            state.procedures.records.iter().rfind(selected).cloned()
+        };
+        let mut states = self.consensus.watch();
+        let _ = timeout(APPLIED_WITHIN, states.wait_for(|state| find(state).is_some())).await;
+        let state = self.consensus.state();
+        match find(&state) {
+            Some(record) => Ok((state, record)),
+            None if state.level < PROCEDURE_LEVEL => Err(refusal::conflict(
+                "not-understood-by-all",
+                "not every agent supports procedures",
+                "Upgrade the agents that \"pgctl status\" lists as outdated.",
+            )),
+            None => Err(refusal::refuse(
+                Code::NotFound,
+                "no-such-procedure",
+                "the procedure does not exist, or its record was discarded",
+                "Run \"pgctl procedure list --all\".",
+            )),
+        }
+    }
+
+    async fn get_one(&self, selector: &wire::GetRequest) -> Result<wire::Procedure, Status> {
+        let (state, record) = self.find(selector).await?;
+        Ok(describe::procedure(&state, &record, self.overview.as_ref()))
+    }
+
+    async fn control(
+        &self,
+        request: Request<wire::ControlRequest>,
+        control: ProcedureControl,
+    ) -> Result<Response<wire::Procedure>, Status> {
+        let is_admin = Visitor::is_admin(&request);
+        let wire::ControlRequest { request, id } = request.into_inner();
+        let request = request_id(request)?;
+        let selector = wire::GetRequest {
+            id,
+            request: String::new(),
+        };
+        let (state, record) = self.find(&selector).await?;
+        if needs_admin(record.key.kind) && !is_admin {
+            return Err(refusal::refuse(
+                Code::PermissionDenied,
+                "not-allowed",
+                format!(
+                    "permission denied: a procedure of kind \"{}\" requires role \"admin\"",
+                    record.key.kind.name()
+                ),
+                "Ask an administrator to run the command.",
+            ));
+        }
+        if earlier(&state, &request)?.is_none() {
+            let act = Box::new(ProcedureAct::Control { id, control });
+            let command = Command::Procedure {
+                request: Some(request.clone()),
+                act,
+                at: stamp(),
+            };
+            self.consensus
+                .propose(command, PROPOSE_WITHIN)
+                .await
+                .map_err(refusal::of_propose)?;
+            let mut states = self.consensus.watch();
+            let applied = states.wait_for(|state| state.requests.iter().any(|(seen, _)| *seen == request));
+            let _ = timeout(APPLIED_WITHIN, applied).await;
+            visibility::wait_until_visible(self.consensus.as_ref(), self.overview.as_ref()).await;
+        }
+        self.get_one(&selector).await.map(Response::new)
+    }
+
+    /// Sends each change until the procedure has ended or the client has left.
+    async fn send_changes(&self, id: u64, sender: &mpsc::Sender<Result<wire::Procedure, Status>>) {
+        let selector = wire::GetRequest {
+            id,
+            request: String::new(),
+        };
+        let (mut states, mut last) = (self.consensus.watch(), None);
+        loop {
+            states.mark_unchanged();
+            let current = self.get_one(&selector).await;
+            let ended = current
+                .as_ref()
+                .map_or(true, |current| current.ended_unix_ms.is_some());
+            if ended || current.as_ref().ok() != last.as_ref() {
+                last = current.as_ref().ok().cloned();
+                if sender.send(current).await.is_err() || ended {
+                    return;
+                }
+            }
+            if let Ok(Err(_)) = timeout(SAMPLE, states.changed()).await {
+                let _ = sender
+                    .send(Err(Status::unavailable("this agent is stopping")))
+                    .await;
+                return;
+            }
+        }
+    }
+}
+
+/// Whether only an administrator can start this kind, and so only an administrator may change it.
+fn needs_admin(kind: ProcedureKind) -> bool {
+    use ProcedureKind::{
+        Job, ManualFailover, PasswordRotation, Reinit, Restart, Restore, Rollout, SiteFollow, SitePromote,
+        Switchover, Upgrade,
+    };
+    match kind {
+        Switchover | ManualFailover | Restart | Reinit | Job(_) => false,
+        Restore | Rollout | Upgrade | SiteFollow | SitePromote | PasswordRotation => true,
+    }
+}
+
+#[tonic::async_trait]
+impl Procedures for ProcedureService {
+    type WatchStream = ReceiverStream<Result<wire::Procedure, Status>>;
+
+    async fn list(&self, request: Request<wire::ListRequest>) -> Result<Response<wire::ListReply>, Status> {
+        let (all, state) = (request.into_inner().all, self.consensus.state());
+        if state.cluster_id.is_empty() {
+            // An empty list would claim that nothing is in progress.
+            return Err(Status::unavailable("this agent is starting up"));
+        }
+        let records = state.procedure_records();
+        let listed = records.iter().filter(|record| all || record.outcome.is_none());
+        let procedures = listed.map(|record| describe::procedure(&state, record, self.overview.as_ref()));
+        Ok(Response::new(wire::ListReply {
+            procedures: procedures.collect(),
+        }))
+    }
+
+    async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Procedure>, Status> {
+        self.get_one(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn watch(&self, request: Request<wire::GetRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let (_, record) = self.find(request.get_ref()).await?;
+        let ((sender, receiver), service) = (mpsc::channel(16), self.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                () = service.send_changes(record.id, &sender) => {}
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn pause(
+        &self,
+        request: Request<wire::ControlRequest>,
+    ) -> Result<Response<wire::Procedure>, Status> {
+        self.control(request, ProcedureControl::Pause).await
+    }
+
+    async fn resume(
+        &self,
+        request: Request<wire::ControlRequest>,
+    ) -> Result<Response<wire::Procedure>, Status> {
+        self.control(request, ProcedureControl::Resume).await
+    }
+
+    async fn cancel(
+        &self,
+        request: Request<wire::ControlRequest>,
+    ) -> Result<Response<wire::Procedure>, Status> {
+        self.control(request, ProcedureControl::Cancel).await
+    }
+
+    async fn plan_restart(
+        &self,
+        request: Request<wire::PlanRestartRequest>,
+    ) -> Result<Response<wire::RestartPlan>, Status> {
+        restart_plan::plan(self.consensus.as_ref(), self.overview.as_ref(), request.get_ref())
+            .await
+            .map(Response::new)
+    }
+}

@@ -1,0 +1,274 @@
+//! The commands that apply to procedures of every kind.
+
+use super::tracking::bounded;
+use super::{PROCEDURE_LEVEL, ProcedureKey, ProcedureKind, ProcedureRecord, Reinit, ReinitPhase, StepError};
+use crate::cluster::apply::{Outcome, conflict};
+use crate::cluster::{
+    Applied, ClusterState, DutyKind, Rejected, RestartAct, RestoreAct, RolloutAct, RolloutPhase, SiteAct,
+    UpgradeAct, UpgradeOrder,
+};
+use crate::ids::{DataId, NodeId, RequestId};
+use crate::time::WallTime;
+use serde::{Deserialize, Serialize};
+
+const CANCELED: &str = "canceled by an operator";
+
+/// What an operator can do with a procedure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ProcedureControl {
+    Pause,
+    Resume,
+    Cancel,
+}
+
+/// A change of a procedure.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "act", rename_all = "kebab-case")]
+pub enum ProcedureAct {
+    /// From an operator.
+    Control { id: u64, control: ProcedureControl },
+    /// From the runner: the result of the last attempt at the current step.
+    Report {
+        key: ProcedureKey,
+        error: Option<StepError>,
+    },
+    /// From an operator.
+    RequestReinit { node: NodeId, delete_old_data: bool },
+    /// From the node, before it touches the data directory `old`.
+    BeginReinit {
+        node: NodeId,
+        request: RequestId,
+        old: Option<DataId>,
+    },
+    /// Ends a reinitialization or a password rotation.
+    End {
+        key: ProcedureKey,
+        failure: Option<String>,
+    },
+}
+
+fn cannot(verb: &str, record: &ProcedureRecord, why: &str) -> Rejected {
+    conflict(
+        &format!("cannot-{verb}"),
+        format!(
+            "cannot {verb} procedure {} ({}): {why}",
+            record.id,
+            record.key.kind.name()
+        ),
+    )
+}
+
+impl ClusterState {
+    pub(in crate::cluster) fn change_procedure(
+        &mut self,
+        request: Option<&RequestId>,
+        act: &ProcedureAct,
+        at: WallTime,
+    ) -> Outcome {
+        if self.level < PROCEDURE_LEVEL {
+            return Err(conflict(
+                "not-understood-by-all",
+                "some agents do not support procedures; upgrade the agents listed by \"pgctl status\"",
+            ));
+        }
+        match act {
+            ProcedureAct::Control { id, control } => self.control(*id, *control, at),
+            ProcedureAct::Report { key, error } => {
+                let error = error.as_ref().map(|error| StepError {
+                    message: bounded(&error.message),
+                    ..*error
+                });
+                match self.procedures.find_mut(key) {
+                    Some(record) if record.error != error => record.error = error,
+                    _ => return Ok(Applied::Unchanged),
+                }
+                Ok(Applied::Done)
+            }
+            ProcedureAct::RequestReinit {
+                node,
+                delete_old_data,
+            } => {
+                let request = request
+                    .ok_or_else(|| conflict("no-request", "a reinitialization requires a request ID"))?;
+                let reinit = Reinit {
+                    request: request.clone(),
+                    delete_old_data: *delete_old_data,
+                    epoch: self.epoch,
+                    phase: ReinitPhase::Requested,
+                };
+                self.request_reinit(*node, reinit, at)
+            }
+            ProcedureAct::BeginReinit { node, request, old } => self.begin_reinit(*node, request, *old),
+            ProcedureAct::End { key, failure } => {
+                Ok(self.end(key, failure.as_deref().map(bounded).as_deref(), at))
+            }
+        }
+    }
+
+    fn end(&mut self, key: &ProcedureKey, failure: Option<&str>, at: WallTime) -> Applied {
+        if let Some((node, _)) = self.reinit_of(key) {
+            self.end_reinit(node, failure, at);
+        } else if self
+            .procedures
+            .rotation_record()
+            .is_some_and(|record| record.key == *key)
+        {
+            self.procedures.rotation = None;
+            match failure {
+                Some(why) => self.record(at, "passwords-not-applied", why.to_owned()),
+                None => self.record(
+                    at,
+                    "passwords-applied",
+                    "all running servers use the new passwords".to_owned(),
+                ),
+            }
+        } else {
+            return Applied::Unchanged;
+        }
+        Applied::Done
+    }
+
+    fn reinit_of(&self, key: &ProcedureKey) -> Option<(NodeId, ReinitPhase)> {
+        let mut reinits = self.procedures.reinits.iter();
+        reinits
+            .find(|(_, reinit)| reinit.key() == *key)
+            .map(|(node, reinit)| (*node, reinit.phase))
+    }
+
+    fn control(&mut self, id: u64, control: ProcedureControl, at: WallTime) -> Outcome {
+        let Some(record) = self
+            .procedures
+            .records
+            .iter()
+            .find(|record| record.id == id)
+            .cloned()
+        else {
+            return Err(conflict(
+                "no-such-procedure",
+                format!("procedure {id} does not exist; see \"pgctl procedure list --all\""),
+            ));
+        };
+        if let Some(outcome) = &record.outcome {
+            let message = format!("procedure {id} has ended in state \"{}\"", outcome.state.name());
+            return Err(conflict("procedure-ended", message));
+        }
+        match control {
+            ProcedureControl::Pause => self.pause_procedure(&record, at),
+            ProcedureControl::Resume => self.resume_procedure(&record, at),
+            ProcedureControl::Cancel if record.awaits.is_some() => {
+                Err(cannot("cancel", &record, "the new primary is being promoted"))
+            }
+            ProcedureControl::Cancel => self.cancel_procedure(&record, at),
+        }
+    }
+
+    fn pause_procedure(&mut self, record: &ProcedureRecord, at: WallTime) -> Outcome {
+        let id = RequestId(record.key.request.clone());
+        let why = match record.key.kind {
+            ProcedureKind::Rollout => return self.rollout(None, &RolloutAct::Pause { id }, at),
+            ProcedureKind::Upgrade => return self.order_for_upgrade(UpgradeOrder::Pause, at),
+            _ if self.procedure_status(record).can_hold => return Ok(self.hold(record, true, at)),
+            ProcedureKind::Switchover
+            | ProcedureKind::ManualFailover
+            | ProcedureKind::SiteFollow
+            | ProcedureKind::SitePromote
+            | ProcedureKind::Restart => "a pause would prolong the write downtime",
+            ProcedureKind::Reinit => "the node is already replacing its data directory",
+            ProcedureKind::Restore => "a restore pauses automatically at its recovery target",
+            ProcedureKind::PasswordRotation => "standbys need the new passwords to reconnect",
+            ProcedureKind::Job(_) => "a paused job would retain WAL and locks; cancel it instead",
+        };
+        Err(cannot("pause", record, why))
+    }
+
+    fn resume_procedure(&mut self, record: &ProcedureRecord, at: WallTime) -> Outcome {
+        let rollout = self.rollouts.current.as_ref().map(|rollout| rollout.phase);
+        let outcome = match record.key.kind {
+            ProcedureKind::Rollout
+                if matches!(rollout, Some(RolloutPhase::Paused | RolloutPhase::Failed)) =>
+            {
+                let id = RequestId(record.key.request.clone());
+                self.rollout(None, &RolloutAct::Resume { id }, at)?
+            }
+            ProcedureKind::Upgrade if self.upgrade.as_ref().is_some_and(|upgrade| upgrade.paused) => {
+                self.order_for_upgrade(UpgradeOrder::Resume, at)?
+            }
+            _ => self.hold(record, false, at),
+        };
+        // The runner retries a failed step as soon as its error is cleared.
+        let cleared = self
+            .procedures
+            .find_mut(&record.key)
+            .and_then(|record| record.error.take());
+        Ok(if cleared.is_some() { Applied::Done } else { outcome })
+    }
+
+    fn hold(&mut self, record: &ProcedureRecord, paused: bool, at: WallTime) -> Applied {
+        let Some(own) = self
+            .procedures
+            .find_mut(&record.key)
+            .filter(|own| own.paused != paused)
+        else {
+            return Applied::Unchanged;
+        };
+        own.paused = paused;
+        own.step_since = at;
+        let event = if paused {
+            "procedure-paused"
+        } else {
+            "procedure-resumed"
+        };
+        self.record(
+            at,
+            event,
+            format!("procedure {} ({})", record.id, record.key.kind.name()),
+        );
+        Applied::Done
+    }
+
+    fn cancel_procedure(&mut self, record: &ProcedureRecord, at: WallTime) -> Outcome {
+        let id = RequestId(record.key.request.clone());
+        let why = CANCELED.to_owned();
+        let refused = |why: &str| Err(cannot("cancel", record, why));
+        match record.key.kind {
+            ProcedureKind::Switchover => match &self.planned_switchover {
+                Some(planned) if planned.becomes() == id => self.plan_switchover(None, CANCELED, at),
+                _ => self.cancel_switchover(at),
+            },
+            ProcedureKind::ManualFailover => Ok(self.drop_failover_order(&id, CANCELED, at)),
+            ProcedureKind::Restart => self.change_restart(None, &RestartAct::End { why }, at),
+            ProcedureKind::Reinit => match self.reinit_of(&record.key) {
+                Some((_, ReinitPhase::Requested)) => Ok(self.end(&record.key, Some(CANCELED), at)),
+                _ => refused("the node is already replacing its data directory"),
+            },
+            ProcedureKind::Restore => self.restore(None, &RestoreAct::Abort { why }, at),
+            ProcedureKind::Rollout => match self.rollouts.current.as_ref().map(|rollout| rollout.phase) {
+                // A plain abort would stop an undo that is in progress.
+                Some(RolloutPhase::Aborting { .. }) => Ok(Applied::Unchanged),
+                _ => self.rollout(None, &RolloutAct::Abort { id, undo: false }, at),
+            },
+            ProcedureKind::Upgrade => self.order_for_upgrade(UpgradeOrder::Abort, at),
+            ProcedureKind::SiteFollow => {
+                refused("the primary is shutting down; run \"pgctl site promote\" afterward")
+            }
+            ProcedureKind::SitePromote => match self.following.clone() {
+                Some(following) => self.change_site(&SiteAct::Follow { site: following.site }, at),
+                None => refused("this cluster is no longer a standby cluster"),
+            },
+            ProcedureKind::PasswordRotation => refused("the old passwords are no longer stored"),
+            ProcedureKind::Job(kind) => self.cancel_job_procedure(record, kind, at),
+        }
+    }
+
+    fn cancel_job_procedure(&mut self, record: &ProcedureRecord, kind: DutyKind, at: WallTime) -> Outcome {
+        match self.duties.running.get(&kind).cloned() {
+            Some(job) if !job.sealed => Ok(self.cancel_job(&job, CANCELED, at)),
+            _ => Err(cannot("cancel", record, "its result is already being stored")),
+        }
+    }
+
+    fn order_for_upgrade(&mut self, order: UpgradeOrder, at: WallTime) -> Outcome {
+        self.change_upgrade(None, &UpgradeAct::Order { order }, at)
+    }
+}

@@ -1,0 +1,92 @@
+//! The errors of steps, and when a failed step is tried again.
+
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// What can resolve an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ErrorClass {
+    /// Another attempt can succeed without any change.
+    Retry,
+    /// The step can succeed after an operator has fixed the cause.
+    NeedsOperator,
+    /// The step can never succeed. The operator must cancel the procedure or choose another step.
+    Fatal,
+}
+
+/// Why an attempt at a step failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct StepError {
+    pub class: ErrorClass,
+    pub message: String,
+}
+
+impl StepError {
+    #[must_use]
+    pub fn retry(message: impl ToString) -> StepError {
+        StepError {
+            class: ErrorClass::Retry,
+            message: message.to_string(),
+        }
+    }
+
+    #[must_use]
+    pub fn needs_operator(message: impl ToString) -> StepError {
+        StepError {
+            class: ErrorClass::NeedsOperator,
+            message: message.to_string(),
+        }
+    }
+
+    #[must_use]
+    pub fn fatal(message: impl ToString) -> StepError {
+        StepError {
+            class: ErrorClass::Fatal,
+            message: message.to_string(),
+        }
+    }
+}
+
+/// An unclassified error is retried until the step's deadline.
+impl From<String> for StepError {
+    fn from(message: String) -> StepError {
+        StepError {
+            class: ErrorClass::Retry,
+            message,
+        }
+    }
+}
+
+/// What follows a failed attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Retry {
+    /// The class to report.
+    pub class: ErrorClass,
+    /// The delay before the next attempt; `None` if there is none.
+    pub after: Option<Duration>,
+    /// Whether to record the error. Brief transient errors are normal.
+    pub record: bool,
+}
+
+impl Retry {
+    /// Decides for a step that has been failing for `failing_for`. A step that clients wait for has no `deadline`, so
+    /// its attempts never slow down.
+    #[must_use]
+    pub fn after(class: ErrorClass, failing_for: Duration, deadline: Option<Duration>) -> Retry {
+        let overdue = deadline.is_some_and(|deadline| failing_for >= deadline);
+        let class = match class {
+            ErrorClass::Retry if overdue => ErrorClass::NeedsOperator,
+            class => class,
+        };
+        let after = match class {
+            ErrorClass::Retry if failing_for < Duration::from_secs(10) => Some(Duration::from_millis(300)),
+            ErrorClass::Retry => Some(Duration::from_secs(1)),
+            ErrorClass::NeedsOperator => Some(Duration::from_secs(30)),
+            ErrorClass::Fatal => None,
+        };
+        let record = class != ErrorClass::Retry || failing_for >= Duration::from_secs(3);
+        Retry { class, after, record }
+    }
+}

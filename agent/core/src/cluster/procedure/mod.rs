@@ -1,0 +1,34 @@
+//! Procedures: the long operations that operators and schedules start.
+//!
+//! Each kind stores its own parameters and phase, in the format that released agents share. `status` describes all
+//! kinds in one vocabulary, and `tracking` derives a [`ProcedureRecord`] from that after every command.
+//!
+//! Invariants, from [`PROCEDURE_LEVEL`] on:
+//!
+//! * A procedure is in progress exactly when it has a record without an outcome, whichever command started or ended it.
+//! * No procedure blocks an automatic failover, and none changes a role itself.
+
+mod conflicts;
+mod control;
+mod error;
+mod progress;
+mod record;
+mod reinit;
+mod restart_plan;
+mod status;
+mod steps;
+mod tracking;
+
+pub use control::{ProcedureAct, ProcedureControl};
+pub use error::{ErrorClass, Retry, StepError};
+pub use progress::{WorkProgress, WorkUnit};
+pub use record::{
+    ProcedureKey, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState, Procedures,
+};
+pub use reinit::{Reinit, ReinitPhase};
+pub use restart_plan::{RestartCandidate, RestartPlan, RestartSelection};
+pub use status::ProcedureStatus;
+pub use steps::{JobStep, UpgradeStep, next_job_step, next_upgrade_step};
+
+/// The feature level from which procedures have records, and the whole conflict table applies.
+pub const PROCEDURE_LEVEL: u64 = 3;

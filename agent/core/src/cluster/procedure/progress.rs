@@ -1,0 +1,52 @@
+//! Progress within a step. It travels in node reports, not in the Raft log.
+
+use super::ProcedureKind;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// What progress is counted in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WorkUnit {
+    Bytes,
+    Rows,
+    Tables,
+}
+
+/// How far a node has come in the current step of a procedure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkProgress {
+    pub kind: ProcedureKind,
+    pub unit: WorkUnit,
+    pub done: u64,
+    /// An estimate, if there is one.
+    pub total: Option<u64>,
+    /// The value of `done` when the measurement started, which was `elapsed` ago.
+    pub initial: u64,
+    pub elapsed: Duration,
+}
+
+impl WorkProgress {
+    /// The average rate; `None` during the first second.
+    #[must_use]
+    pub fn per_second(&self) -> Option<u64> {
+        let units = u128::from(self.measured()?);
+        u64::try_from(units * 1_000 / self.elapsed.as_millis()).ok()
+    }
+
+    /// The remaining time at the average rate; `None` without a rate, or if the estimate was too low.
+    #[must_use]
+    pub fn time_left(&self) -> Option<Duration> {
+        let left = u128::from(self.total?.checked_sub(self.done)?);
+        let ms = left
+            .checked_mul(self.elapsed.as_millis())?
+            .checked_div(u128::from(self.measured()?))?;
+        Some(Duration::from_millis(u64::try_from(ms).ok()?))
+    }
+
+    fn measured(&self) -> Option<u64> {
+        self.done
+            .checked_sub(self.initial)
+            .filter(|_| self.elapsed >= Duration::from_secs(1))
+    }
+}

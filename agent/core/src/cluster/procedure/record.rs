@@ -1,0 +1,172 @@
+//! What the replicated state stores about a procedure of any kind.
+
+use super::{Reinit, StepError};
+use crate::cluster::DutyKind;
+use crate::ids::{Epoch, NodeId, RequestId};
+use crate::time::WallTime;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The kinds of long operations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ProcedureKind {
+    Switchover,
+    ManualFailover,
+    Restart,
+    Reinit,
+    Restore,
+    Rollout,
+    Upgrade,
+    SiteFollow,
+    SitePromote,
+    PasswordRotation,
+    Job(DutyKind),
+}
+
+impl ProcedureKind {
+    /// The name in `pgctl procedure` and in the metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            ProcedureKind::Switchover => "switchover",
+            ProcedureKind::ManualFailover => "manual-failover",
+            ProcedureKind::Restart => "restart",
+            ProcedureKind::Reinit => "reinit",
+            ProcedureKind::Restore => "restore",
+            ProcedureKind::Rollout => "rollout",
+            ProcedureKind::Upgrade => "upgrade",
+            ProcedureKind::SiteFollow => "site-follow",
+            ProcedureKind::SitePromote => "site-promote",
+            ProcedureKind::PasswordRotation => "password-rotation",
+            ProcedureKind::Job(job) => job.name(),
+        }
+    }
+}
+
+/// Identifies a procedure at every feature level.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcedureKey {
+    pub kind: ProcedureKind,
+    /// The request that started it, or the name of a job. Empty for site changes, which do not store their request.
+    pub request: String,
+}
+
+impl ProcedureKey {
+    #[must_use]
+    pub fn new(kind: ProcedureKind, request: &RequestId) -> ProcedureKey {
+        ProcedureKey {
+            kind,
+            request: request.0.clone(),
+        }
+    }
+}
+
+/// The lifecycle that all kinds share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ProcedureState {
+    Scheduled,
+    Running,
+    Paused,
+    /// The next step is an operator's decision, or requires a fix.
+    NeedsOperator,
+    Succeeded,
+    Failed,
+    Canceled,
+}
+
+impl ProcedureState {
+    /// The name in `pgctl procedure` and in the metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            ProcedureState::Scheduled => "scheduled",
+            ProcedureState::Running => "running",
+            ProcedureState::Paused => "paused",
+            ProcedureState::NeedsOperator => "needs-operator",
+            ProcedureState::Succeeded => "succeeded",
+            ProcedureState::Failed => "failed",
+            ProcedureState::Canceled => "canceled",
+        }
+    }
+}
+
+/// How a procedure ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcedureOutcome {
+    /// `Succeeded`, `Failed` or `Canceled`.
+    pub state: ProcedureState,
+    pub message: String,
+    pub at: WallTime,
+}
+
+/// One procedure, in progress or ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcedureRecord {
+    /// Counts from 1.
+    pub id: u64,
+    pub key: ProcedureKey,
+    /// What it acts on.
+    pub subject: String,
+    pub started: WallTime,
+    /// The current step, or the last one.
+    pub step: String,
+    pub step_since: WallTime,
+    /// An operator holds back the next step. Rollouts and upgrades store their own pause.
+    pub paused: bool,
+    /// Why the last attempt at the current step failed.
+    pub error: Option<StepError>,
+    /// The epoch whose promotion completes it, once that epoch has been granted.
+    pub awaits: Option<Epoch>,
+    pub outcome: Option<ProcedureOutcome>,
+}
+
+/// The records, and the state of the kinds that released agents do not replicate.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Procedures {
+    pub last_id: u64,
+    /// Oldest first.
+    pub records: Vec<ProcedureRecord>,
+    pub reinits: BTreeMap<NodeId, Reinit>,
+    /// The password rotation that running servers are still applying.
+    pub rotation: Option<RequestId>,
+}
+
+impl Procedures {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Procedures::default()
+    }
+
+    /// The records of the procedures in progress.
+    pub fn unfinished(&self) -> impl Iterator<Item = &ProcedureRecord> {
+        self.records.iter().filter(|record| record.outcome.is_none())
+    }
+
+    /// The record of a procedure in progress.
+    #[must_use]
+    pub fn find(&self, key: &ProcedureKey) -> Option<&ProcedureRecord> {
+        self.unfinished().find(|record| record.key == *key)
+    }
+
+    pub(super) fn find_mut(&mut self, key: &ProcedureKey) -> Option<&mut ProcedureRecord> {
+        let mut records = self.records.iter_mut();
+        records.find(|record| record.outcome.is_none() && record.key == *key)
+    }
+
+    /// Whether an operator holds back the next step.
+    #[must_use]
+    pub fn is_paused(&self, kind: ProcedureKind, request: &RequestId) -> bool {
+        self.unfinished()
+            .any(|record| record.paused && record.key.kind == kind && record.key.request == request.0)
+    }
+
+    /// The record of the password rotation in progress.
+    #[must_use]
+    pub fn rotation_record(&self) -> Option<&ProcedureRecord> {
+        self.find(&ProcedureKey::new(
+            ProcedureKind::PasswordRotation,
+            self.rotation.as_ref()?,
+        ))
+    }
+}

@@ -1,0 +1,127 @@
+//! Reinitialization of a standby, as a replicated request.
+//!
+//! The node commits `BeginReinit`, which names its data directory, before it touches that directory. So a canceled
+//! request is never executed, and a crash neither loses the request nor replaces the new copy as well.
+
+use super::{ProcedureKey, ProcedureKind};
+use crate::cluster::apply::{Outcome, conflict};
+use crate::cluster::{Applied, ClusterState, MemberKind};
+use crate::ids::{DataId, Epoch, NodeId, RequestId};
+use crate::time::WallTime;
+use crate::view::PgObservation;
+use serde::{Deserialize, Serialize};
+
+/// A request to replace one node's data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reinit {
+    pub request: RequestId,
+    pub delete_old_data: bool,
+    /// The permission to delete ends with this epoch.
+    pub epoch: Epoch,
+    pub phase: ReinitPhase,
+}
+
+/// How far a reinitialization has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReinitPhase {
+    Requested,
+    /// The node replaces the data directory `old`, which is `None` if the directory has no ID.
+    Replacing {
+        old: Option<DataId>,
+    },
+}
+
+impl Reinit {
+    #[must_use]
+    pub fn key(&self) -> ProcedureKey {
+        ProcedureKey::new(ProcedureKind::Reinit, &self.request)
+    }
+}
+
+impl ClusterState {
+    /// The request for which `node` must set aside the data directory that `pg` describes.
+    #[must_use]
+    pub fn reinit_due(&self, node: NodeId, pg: &PgObservation) -> Option<&Reinit> {
+        self.procedures
+            .reinits
+            .get(&node)
+            .filter(|reinit| match reinit.phase {
+                ReinitPhase::Requested => !self.procedures.is_paused(ProcedureKind::Reinit, &reinit.request),
+                // A new copy has no ID until its server runs.
+                ReinitPhase::Replacing { old } => pg.data == old && (old.is_some() || !pg.unrecovered),
+            })
+    }
+
+    pub(super) fn request_reinit(&mut self, node: NodeId, reinit: Reinit, at: WallTime) -> Outcome {
+        self.admit(ProcedureKind::Reinit)?;
+        let name = self.name_of(node);
+        let is_data = self
+            .members
+            .get(&node)
+            .is_some_and(|member| member.kind == MemberKind::Data);
+        if !is_data || self.holder == Some(node) {
+            return Err(conflict(
+                "not-copied",
+                format!("node \"{name}\" is not a standby"),
+            ));
+        }
+        self.procedures.reinits.insert(node, reinit);
+        self.record(
+            at,
+            "reinit-requested",
+            format!("node \"{name}\" will be reinitialized"),
+        );
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn begin_reinit(&mut self, node: NodeId, request: &RequestId, old: Option<DataId>) -> Outcome {
+        let paused = self.procedures.is_paused(ProcedureKind::Reinit, request);
+        let replacing = ReinitPhase::Replacing { old };
+        match self.procedures.reinits.get_mut(&node) {
+            Some(reinit) if reinit.request == *request && reinit.phase == replacing => Ok(Applied::Unchanged),
+            Some(reinit)
+                if reinit.request == *request && reinit.phase == ReinitPhase::Requested && !paused =>
+            {
+                reinit.phase = replacing;
+                Ok(Applied::Done)
+            }
+            _ => Err(conflict(
+                "reinit-not-due",
+                "the reinitialization was paused, canceled or completed",
+            )),
+        }
+    }
+
+    /// Ends the reinitialization of `node`, with a reason unless it has succeeded.
+    pub(super) fn end_reinit(&mut self, node: NodeId, failure: Option<&str>, at: WallTime) {
+        if self.procedures.reinits.remove(&node).is_none() {
+            return;
+        }
+        let name = self.name_of(node);
+        match failure {
+            // Released versions of `pgctl reinit` wait for this event and prefix.
+            Some(why) => self.record(at, "reinit-failed", format!("{name}: {why}")),
+            None => self.record(
+                at,
+                "reinit-completed",
+                format!("node \"{name}\" was reinitialized and is streaming"),
+            ),
+        }
+    }
+
+    /// Ends the requests of nodes that are no longer standbys, which must not take effect at some later time.
+    pub(super) fn end_obsolete_reinits(&mut self, at: WallTime) {
+        let nodes: Vec<NodeId> = self.procedures.reinits.keys().copied().collect();
+        for node in nodes {
+            let restores = self.restores.running.is_some();
+            if self.holder == Some(node) {
+                self.end_reinit(node, Some("the node became the primary"), at);
+            } else if !self.members.contains_key(&node) {
+                self.end_reinit(node, Some("the node is no longer a member"), at);
+            } else if restores {
+                self.end_reinit(node, Some("an in-place restore was started"), at);
+            }
+        }
+    }
+}

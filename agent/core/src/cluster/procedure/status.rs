@@ -1,0 +1,290 @@
+//! Describes the procedures in progress in one vocabulary.
+
+use super::{ErrorClass, ProcedureKey, ProcedureKind, ProcedureRecord, ProcedureState, ReinitPhase};
+use crate::cluster::{ClusterState, RestorePhase, RolloutPhase, SitePhase, SwitchoverPhase, UpgradePhase};
+use crate::ids::{NodeId, RequestId};
+use crate::time::WallTime;
+
+/// The present condition of a procedure.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProcedureStatus {
+    pub key: ProcedureKey,
+    pub subject: String,
+    pub step: String,
+    pub state: ProcedureState,
+    /// What it is doing or waiting for.
+    pub detail: String,
+    /// The node that does the work; `None` for the coordinator.
+    pub executor: Option<NodeId>,
+    /// Completed and total steps, for kinds with a variable number of steps.
+    pub steps: Option<(usize, usize)>,
+    /// When it starts, if it is scheduled.
+    pub due: Option<WallTime>,
+    /// When it started, for kinds that store that.
+    pub(super) since: Option<WallTime>,
+    /// Whether the record's pause holds back the next step.
+    pub(super) can_hold: bool,
+}
+
+impl ProcedureStatus {
+    fn new(key: ProcedureKey, subject: String, step: &str) -> ProcedureStatus {
+        ProcedureStatus {
+            key,
+            subject,
+            step: step.to_owned(),
+            state: ProcedureState::Running,
+            detail: String::new(),
+            executor: None,
+            steps: None,
+            due: None,
+            since: None,
+            can_hold: false,
+        }
+    }
+}
+
+impl ClusterState {
+    /// Describes the procedure of `record`.
+    #[must_use]
+    pub fn procedure_status(&self, record: &ProcedureRecord) -> ProcedureStatus {
+        let recorded = ProcedureStatus::new(record.key.clone(), record.subject.clone(), &record.step);
+        if let Some(outcome) = &record.outcome {
+            return ProcedureStatus {
+                state: outcome.state,
+                detail: outcome.message.clone(),
+                ..recorded
+            };
+        }
+        let active = self
+            .active_procedures()
+            .into_iter()
+            .find(|status| status.key == record.key);
+        let mut status = active.unwrap_or(recorded);
+        let blocked = record
+            .error
+            .as_ref()
+            .is_some_and(|error| error.class != ErrorClass::Retry);
+        if record.paused {
+            status.state = ProcedureState::Paused;
+        } else if blocked && status.state == ProcedureState::Running {
+            status.state = ProcedureState::NeedsOperator;
+        }
+        status
+    }
+
+    /// The procedures that have a step left, not counting the promotion with which some of them end.
+    pub(super) fn active_procedures(&self) -> Vec<ProcedureStatus> {
+        let single = [
+            self.scheduled_switchover_status(),
+            self.switchover_status(),
+            self.failover_status(),
+            self.restart_status(),
+            self.restore_status(),
+            self.rollout_status(),
+            self.upgrade_status(),
+            self.site_status(),
+            self.rotation_status(),
+        ];
+        single
+            .into_iter()
+            .flatten()
+            .chain(self.reinit_statuses())
+            .chain(self.job_statuses())
+            .collect()
+    }
+
+    fn scheduled_switchover_status(&self) -> Option<ProcedureStatus> {
+        let planned = self.planned_switchover.as_ref()?;
+        let key = ProcedureKey::new(ProcedureKind::Switchover, &planned.becomes());
+        let to = planned
+            .to
+            .map_or_else(|| "the best standby".to_owned(), |to| self.name_of(to));
+        Some(ProcedureStatus {
+            state: ProcedureState::Scheduled,
+            due: Some(planned.due),
+            can_hold: true,
+            ..ProcedureStatus::new(key, format!("to {to}"), "scheduled")
+        })
+    }
+
+    fn switchover_status(&self) -> Option<ProcedureStatus> {
+        // A switchover to the same node is a step of an in-place restart.
+        let running = self
+            .switchover
+            .as_ref()
+            .filter(|running| running.from != running.to)?;
+        let key = ProcedureKey::new(ProcedureKind::Switchover, &running.request);
+        let subject = format!("{} to {}", self.name_of(running.from), self.name_of(running.to));
+        let step = match running.phase {
+            SwitchoverPhase::Preparing => "preparing",
+            SwitchoverPhase::Stopping => "stopping",
+        };
+        Some(ProcedureStatus {
+            executor: Some(running.from),
+            since: Some(running.since),
+            ..ProcedureStatus::new(key, subject, step)
+        })
+    }
+
+    fn failover_status(&self) -> Option<ProcedureStatus> {
+        let order = self.failover_order.as_ref()?;
+        let key = ProcedureKey::new(ProcedureKind::ManualFailover, &order.request);
+        Some(ProcedureStatus {
+            since: Some(order.since),
+            ..ProcedureStatus::new(key, format!("to {}", self.name_of(order.to)), "fencing")
+        })
+    }
+
+    fn restart_status(&self) -> Option<ProcedureStatus> {
+        let order = self.restart.as_ref()?;
+        let key = ProcedureKey::new(ProcedureKind::Restart, &order.request);
+        let left: Vec<String> = order.left.iter().map(|node| self.name_of(*node)).collect();
+        let record = self.procedures.find(&key);
+        let subject = record.map_or_else(|| left.join(", "), |record| record.subject.clone());
+        let total = subject.split(", ").count().max(left.len());
+        let scheduled = order.due.is_some() && order.turn.is_none() && left.len() == total;
+        let (step, state) = match order.turn {
+            Some(node) => (
+                format!("restarting {}", self.name_of(node)),
+                ProcedureState::Running,
+            ),
+            None if scheduled => ("scheduled".to_owned(), ProcedureState::Scheduled),
+            None => ("waiting".to_owned(), ProcedureState::Running),
+        };
+        Some(ProcedureStatus {
+            state,
+            detail: format!("remaining: {}", left.join(", ")),
+            executor: order.turn,
+            steps: Some((total - left.len(), total)),
+            due: order.due.filter(|_| scheduled),
+            can_hold: true,
+            ..ProcedureStatus::new(key, subject, &step)
+        })
+    }
+
+    fn restore_status(&self) -> Option<ProcedureStatus> {
+        let running = self.restores.running.as_ref()?;
+        let key = ProcedureKey::new(ProcedureKind::Restore, &running.id);
+        let mut status = ProcedureStatus {
+            detail: running.trouble.clone().unwrap_or_default(),
+            executor: Some(running.node),
+            since: Some(running.since),
+            ..ProcedureStatus::new(key, self.name_of(running.node), running.phase.name())
+        };
+        if running.phase == RestorePhase::Inspecting {
+            status.state = ProcedureState::NeedsOperator;
+            "run \"pgctl restore\" with --commit, --step or --abort".clone_into(&mut status.detail);
+        }
+        Some(status)
+    }
+
+    fn rollout_status(&self) -> Option<ProcedureStatus> {
+        let rollout = self.rollouts.current.as_ref()?;
+        let state = match rollout.phase {
+            RolloutPhase::Done | RolloutPhase::Aborted => return None,
+            RolloutPhase::Running | RolloutPhase::Aborting { .. } => ProcedureState::Running,
+            RolloutPhase::Paused => ProcedureState::Paused,
+            RolloutPhase::Failed => ProcedureState::NeedsOperator,
+        };
+        let step = match (rollout.phase, rollout.next_step()) {
+            (RolloutPhase::Aborting { .. }, _) => "aborting".to_owned(),
+            (_, Some(_)) => format!("step {}", rollout.done.len() + 1),
+            (_, None) => "finishing".to_owned(),
+        };
+        let key = ProcedureKey::new(ProcedureKind::Rollout, &rollout.id);
+        Some(ProcedureStatus {
+            state,
+            detail: rollout.message.clone(),
+            executor: self.holder,
+            steps: Some((rollout.done.len(), rollout.plan.steps.len())),
+            since: Some(rollout.since),
+            ..ProcedureStatus::new(key, rollout.plan.name.clone(), &step)
+        })
+    }
+
+    fn upgrade_status(&self) -> Option<ProcedureStatus> {
+        let upgrade = self
+            .upgrade
+            .as_ref()
+            .filter(|upgrade| upgrade.phase != UpgradePhase::Finished)?;
+        let decision = match (upgrade.phase, upgrade.order) {
+            (UpgradePhase::Following | UpgradePhase::Ready, None) => Some("run \"pgctl upgrade cutover\""),
+            (UpgradePhase::Switched, None) => {
+                Some("run \"pgctl upgrade finish\" or \"pgctl upgrade rollback\"")
+            }
+            _ => None,
+        };
+        let state = match decision {
+            _ if upgrade.paused => ProcedureState::Paused,
+            Some(_) => ProcedureState::NeedsOperator,
+            None => ProcedureState::Running,
+        };
+        let key = ProcedureKey::new(ProcedureKind::Upgrade, &upgrade.id);
+        Some(ProcedureStatus {
+            state,
+            detail: upgrade
+                .note
+                .as_deref()
+                .or(decision)
+                .unwrap_or_default()
+                .to_owned(),
+            executor: self.holder,
+            since: Some(upgrade.since),
+            ..ProcedureStatus::new(key, format!("to PostgreSQL {}", upgrade.to), upgrade.phase.name())
+        })
+    }
+
+    fn site_status(&self) -> Option<ProcedureStatus> {
+        let following = self.following.as_ref()?;
+        let kind = match following.phase {
+            SitePhase::Stopping => ProcedureKind::SiteFollow,
+            SitePhase::TakingOver => ProcedureKind::SitePromote,
+            SitePhase::Following => return None,
+        };
+        let key = ProcedureKey::new(kind, &RequestId::default());
+        Some(ProcedureStatus::new(
+            key,
+            format!("source {}", following.site),
+            following.phase.name(),
+        ))
+    }
+
+    fn rotation_status(&self) -> Option<ProcedureStatus> {
+        let key = ProcedureKey::new(
+            ProcedureKind::PasswordRotation,
+            self.procedures.rotation.as_ref()?,
+        );
+        Some(ProcedureStatus::new(
+            key,
+            "database roles of the agents".to_owned(),
+            "applying",
+        ))
+    }
+
+    fn reinit_statuses(&self) -> impl Iterator<Item = ProcedureStatus> {
+        self.procedures.reinits.iter().map(|(node, reinit)| {
+            let requested = reinit.phase == ReinitPhase::Requested;
+            let step = if requested { "requested" } else { "copying" };
+            ProcedureStatus {
+                executor: Some(*node),
+                can_hold: requested,
+                ..ProcedureStatus::new(reinit.key(), self.name_of(*node), step)
+            }
+        })
+    }
+
+    fn job_statuses(&self) -> impl Iterator<Item = ProcedureStatus> {
+        self.duties.running.values().map(|job| {
+            let key = ProcedureKey {
+                kind: ProcedureKind::Job(job.kind),
+                request: job.id.clone(),
+            };
+            ProcedureStatus {
+                detail: format!("attempt {}", job.attempt),
+                executor: Some(job.node),
+                since: Some(job.claimed_at),
+                ..ProcedureStatus::new(key, job.id.clone(), "running")
+            }
+        })
+    }
+}

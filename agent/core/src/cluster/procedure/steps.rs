@@ -1,0 +1,106 @@
+//! The step functions of upgrades and scheduled jobs. That of rollouts is [`crate::rollout::next_move`].
+
+use crate::cluster::{ClusterState, DutyKind, UpgradeOrder, UpgradePhase};
+use crate::ids::{Epoch, NodeId};
+
+/// What the primary's agent does for a major upgrade.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpgradeStep {
+    /// Records a phase that needs no other work.
+    Enter(UpgradePhase),
+    Build,
+    Copy,
+    /// Pauses the upgrade before a disk fills up.
+    PauseForSpace,
+    /// Keeps replication disabled during a pause.
+    Hold,
+    /// Checks and maintains replication to the new cluster.
+    Follow,
+    CutOver,
+    /// Maintains reverse replication, then executes the request, if there is one.
+    Switched(Option<UpgradeOrder>),
+    Abort,
+    Finish,
+    /// With `pg_upgrade`: creates the new data directory and runs the checks.
+    Prepare,
+    /// With `pg_upgrade`: confirms the preparation, and stops the primary if a cutover is requested.
+    Ready {
+        cutover: bool,
+    },
+    Convert,
+    /// With `pg_upgrade`: gives the converted data directory to the new cluster's agent.
+    HandOver,
+}
+
+/// The next step of `me`, whose server accepts writes in the epoch `writable`.
+#[must_use]
+pub fn next_upgrade_step(
+    state: &ClusterState,
+    me: NodeId,
+    writable: Option<Epoch>,
+    low_on_space: bool,
+) -> Option<UpgradeStep> {
+    use UpgradePhase as Phase;
+    let upgrade = state.upgrade.as_ref()?;
+    // The server does not run while `pg_upgrade` converts its files.
+    let converts = state.stands_still().is_some() && state.holder == Some(me);
+    if writable != Some(state.epoch) && !converts {
+        return None;
+    }
+    let requested = |order| upgrade.order == Some(order);
+    if upgrade.transfer.is_some() {
+        return match upgrade.phase {
+            Phase::Building => Some(UpgradeStep::Prepare),
+            Phase::Ready => Some(UpgradeStep::Ready {
+                cutover: requested(UpgradeOrder::Cutover),
+            }),
+            Phase::Converting => Some(UpgradeStep::Convert),
+            Phase::Switched | Phase::Finished => Some(UpgradeStep::HandOver),
+            Phase::Aborting => Some(UpgradeStep::Abort),
+            Phase::Stopping | Phase::RollingBack => None,
+            Phase::Copying | Phase::Following | Phase::CuttingOver | Phase::Finishing => None,
+        };
+    }
+    Some(match upgrade.phase {
+        Phase::Building | Phase::Copying | Phase::Following if requested(UpgradeOrder::Abort) => {
+            UpgradeStep::Enter(Phase::Aborting)
+        }
+        Phase::Copying | Phase::Following if upgrade.paused => UpgradeStep::Hold,
+        Phase::Copying if low_on_space => UpgradeStep::PauseForSpace,
+        Phase::Building => UpgradeStep::Build,
+        Phase::Copying => UpgradeStep::Copy,
+        Phase::Following if requested(UpgradeOrder::Cutover) => UpgradeStep::CutOver,
+        Phase::Following => UpgradeStep::Follow,
+        // These phases last for one step. Finding one means that the step was interrupted, and clients are waiting.
+        Phase::CuttingOver => UpgradeStep::Enter(Phase::Following),
+        Phase::RollingBack => UpgradeStep::Enter(Phase::Switched),
+        Phase::Switched => UpgradeStep::Switched(upgrade.order),
+        Phase::Aborting => UpgradeStep::Abort,
+        Phase::Finishing => UpgradeStep::Finish,
+        Phase::Finished | Phase::Ready | Phase::Stopping | Phase::Converting => return None,
+    })
+}
+
+/// What a node does about a scheduled job that is assigned to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobStep {
+    /// The role is part of the step, so that a promotion interrupts a job that reads the server.
+    Run { on_primary: Option<bool> },
+    /// Reports that the job has failed for this reason.
+    Abandon(&'static str),
+}
+
+/// The next step of the agent of `me`, in its start number `incarnation`.
+#[must_use]
+pub fn next_job_step(state: &ClusterState, kind: DutyKind, me: NodeId, incarnation: u64) -> Option<JobStep> {
+    let job = state.duties.running.get(&kind).filter(|job| job.node == me)?;
+    Some(if job.incarnation != incarnation {
+        JobStep::Abandon("the agent was restarted during the job")
+    } else if state.maintenance.contains(&me) || state.fenced.contains_key(&me) {
+        JobStep::Abandon("this node was taken out of service")
+    } else {
+        JobStep::Run {
+            on_primary: (!kind.needs_no_server()).then_some(state.holder == Some(me)),
+        }
+    })
+}

@@ -1,0 +1,245 @@
+//! Keeps the records in step with the procedures, after every command.
+
+use super::{
+    PROCEDURE_LEVEL, ProcedureAct, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState,
+    ProcedureStatus,
+};
+use crate::cluster::{Cause, ClusterState, Command, DutyOutcome, RolloutPhase};
+use crate::time::WallTime;
+use std::borrow::Cow;
+
+/// How many ended procedures are kept. Jobs are counted separately, so that they displace nothing else.
+const ENDED_KEPT: usize = 30;
+/// The longest text in a record, in characters.
+const TEXT_MAX: usize = 1_000;
+
+pub(super) fn bounded(text: &str) -> String {
+    text.chars().take(TEXT_MAX).collect()
+}
+
+/// What became of a procedure that has no step left.
+enum Ending {
+    /// It has led to the current epoch, whose promotion completes it.
+    Promotion,
+    Outcome(ProcedureState, String),
+}
+
+fn new_record(id: u64, status: &ProcedureStatus, at: WallTime) -> ProcedureRecord {
+    ProcedureRecord {
+        id,
+        key: status.key.clone(),
+        subject: bounded(&status.subject),
+        started: status.since.unwrap_or(at),
+        step: status.step.clone(),
+        step_since: at,
+        paused: false,
+        error: None,
+        awaits: None,
+        outcome: None,
+    }
+}
+
+impl ProcedureRecord {
+    fn enter(&mut self, step: &str, at: WallTime) {
+        if self.step != step {
+            step.clone_into(&mut self.step);
+            self.step_since = at;
+            self.error = None;
+        }
+    }
+}
+
+impl ClusterState {
+    /// The records, oldest first. Below [`PROCEDURE_LEVEL`], these are the procedures in progress, without IDs or
+    /// unknown times.
+    #[must_use]
+    pub fn procedure_records(&self) -> Cow<'_, [ProcedureRecord]> {
+        if self.level >= PROCEDURE_LEVEL {
+            return Cow::Borrowed(&self.procedures.records);
+        }
+        let active = self.active_procedures();
+        active
+            .iter()
+            .map(|status| new_record(0, status, WallTime(0)))
+            .collect()
+    }
+
+    /// Call this after `command` has changed the state.
+    pub(in crate::cluster) fn track_procedures(&mut self, command: &Command) {
+        let Some(at) = command.time().filter(|_| self.level >= PROCEDURE_LEVEL) else {
+            return;
+        };
+        if let Command::ChangeSecrets { request, .. } = command {
+            self.procedures.rotation = Some(request.clone());
+        }
+        // The command's own event explains most endings.
+        let event = self
+            .events
+            .back()
+            .map(|event| event.text.clone())
+            .unwrap_or_default();
+        self.end_obsolete_reinits(at);
+        let active = self.active_procedures();
+        for index in 0..self.procedures.records.len() {
+            let record = &self.procedures.records[index];
+            if record.outcome.is_some() || active.iter().any(|status| status.key == record.key) {
+                continue;
+            }
+            let Some(ending) = self.ending(record, command, &event) else {
+                continue;
+            };
+            let record = &mut self.procedures.records[index];
+            record.paused = false;
+            match ending {
+                Ending::Promotion => {
+                    record.awaits = Some(self.epoch);
+                    record.enter("promoting", at);
+                }
+                Ending::Outcome(state, message) => {
+                    record.error = None;
+                    record.outcome = Some(ProcedureOutcome {
+                        state,
+                        message: bounded(&message),
+                        at,
+                    });
+                }
+            }
+        }
+        for status in &active {
+            self.update_record(status, at);
+        }
+        self.discard_old_records();
+    }
+
+    fn update_record(&mut self, status: &ProcedureStatus, at: WallTime) {
+        let procedures = &mut self.procedures;
+        // A completed rollout continues if a failover has lost some of its steps.
+        let reopens = status.key.kind == ProcedureKind::Rollout;
+        let mut records = procedures.records.iter_mut();
+        let same = |record: &&mut ProcedureRecord| {
+            record.key == status.key && (reopens || (record.outcome.is_none() && record.awaits.is_none()))
+        };
+        if let Some(record) = records.rfind(same) {
+            record.outcome = None;
+            record.subject = bounded(&status.subject);
+            record.paused &= status.can_hold;
+            record.enter(&status.step, at);
+        } else {
+            procedures.last_id = procedures.last_id.saturating_add(1);
+            procedures
+                .records
+                .push(new_record(procedures.last_id, status, at));
+        }
+    }
+
+    fn discard_old_records(&mut self) {
+        for jobs in [false, true] {
+            let counts = |record: &ProcedureRecord| {
+                record.outcome.is_some() && matches!(record.key.kind, ProcedureKind::Job(_)) == jobs
+            };
+            let records = &mut self.procedures.records;
+            // By the end, so that a long procedure is not discarded the moment it ends.
+            while records.iter().filter(|record| counts(record)).count() > ENDED_KEPT {
+                let ended = records.iter().enumerate().filter(|(_, record)| counts(record));
+                let oldest =
+                    ended.min_by_key(|(_, record)| record.outcome.as_ref().map(|outcome| outcome.at));
+                let Some((index, _)) = oldest else { break };
+                records.remove(index);
+            }
+        }
+    }
+
+    /// `None` while the procedure waits for its promotion.
+    fn ending(&self, record: &ProcedureRecord, command: &Command, event: &str) -> Option<Ending> {
+        let granted = match command {
+            Command::ChangeEpoch(change) => Some(change),
+            _ => None,
+        };
+        let ended = |state, message: &str| Ending::Outcome(state, message.to_owned());
+        if let Some(epoch) = record.awaits {
+            let holder_of = |epoch| {
+                self.history
+                    .iter()
+                    .rfind(|past| past.epoch == epoch)
+                    .map(|past| past.holder)
+            };
+            return match self.promotion {
+                _ if self.holder.is_none() || holder_of(epoch) != self.holder => {
+                    Some(ended(ProcedureState::Failed, event))
+                }
+                Some(_) => Some(ended(ProcedureState::Succeeded, event)),
+                None => None,
+            };
+        }
+        // An operator's request that ends a procedure early has canceled or replaced it.
+        let unsuccessful = match command.request() {
+            Some(_) => ProcedureState::Canceled,
+            None => ProcedureState::Failed,
+        };
+        let request = record.key.request.as_str();
+        Some(match record.key.kind {
+            ProcedureKind::Switchover => match self
+                .last_switchover
+                .as_ref()
+                .filter(|last| last.request.0 == request)
+            {
+                Some(last) if last.succeeded => Ending::Promotion,
+                Some(last) => ended(unsuccessful, &last.message),
+                None => ended(unsuccessful, event),
+            },
+            ProcedureKind::ManualFailover => match granted {
+                Some(change) if record.subject == format!("to {}", self.name_of(change.to)) => {
+                    Ending::Promotion
+                }
+                _ => ended(unsuccessful, event),
+            },
+            ProcedureKind::Restart => match self
+                .last_restart
+                .as_ref()
+                .filter(|last| last.request.0 == request)
+            {
+                Some(last) if last.succeeded => ended(ProcedureState::Succeeded, &last.message),
+                Some(last) => ended(unsuccessful, &last.message),
+                None => ended(unsuccessful, event),
+            },
+            ProcedureKind::Restore if granted.is_some_and(|change| change.cause == Cause::Restore) => {
+                Ending::Promotion
+            }
+            ProcedureKind::SitePromote if granted.is_some() => Ending::Promotion,
+            ProcedureKind::Restore | ProcedureKind::SitePromote => ended(unsuccessful, event),
+            ProcedureKind::SiteFollow if self.follows_another_site() => {
+                ended(ProcedureState::Succeeded, event)
+            }
+            ProcedureKind::SiteFollow => ended(unsuccessful, event),
+            ProcedureKind::Rollout => match &self.rollouts.current {
+                Some(rollout) if rollout.phase == RolloutPhase::Done => {
+                    ended(ProcedureState::Succeeded, &rollout.message)
+                }
+                Some(rollout) => ended(ProcedureState::Canceled, &rollout.message),
+                None => ended(unsuccessful, event),
+            },
+            ProcedureKind::Upgrade if self.upgrade.is_some() => {
+                ended(ProcedureState::Succeeded, "the upgrade was finished")
+            }
+            ProcedureKind::Upgrade => ended(ProcedureState::Canceled, event),
+            ProcedureKind::Job(_) => match self.duties.records.iter().rfind(|job| job.id == request) {
+                Some(job) if job.outcome == DutyOutcome::Done => ended(ProcedureState::Succeeded, &job.text),
+                Some(job) => ended(unsuccessful, &job.text),
+                None => ended(unsuccessful, event),
+            },
+            ProcedureKind::Reinit | ProcedureKind::PasswordRotation => {
+                let own = matches!(command, Command::Procedure { act, .. }
+                    if matches!(&**act, ProcedureAct::End { key, failure: None } if *key == record.key));
+                let latest = self.events.back().map_or(event, |event| &event.text);
+                ended(
+                    if own {
+                        ProcedureState::Succeeded
+                    } else {
+                        unsuccessful
+                    },
+                    latest,
+                )
+            }
+        })
+    }
+}

@@ -1,0 +1,522 @@
+//! The records of procedures, and the controls that apply to every kind.
+
+use crate::fixtures::{
+    N1, N2, N3, at, coordinator_view, down, nodes, primary, request, rule, serving, standby, told, well,
+};
+use crate::restore::{reached, to};
+use agent_core::cluster::ProcedureControl::{Cancel, Pause, Resume};
+use agent_core::cluster::ProcedureState::{
+    Canceled, Failed, NeedsOperator, Paused, Running, Scheduled, Succeeded,
+};
+use agent_core::cluster::{
+    Applied, Cause, ClusterState, Command, Duty, DutyChange, DutyKind, EpochChange, FEATURE_LEVEL, OtherSite,
+    PlannedSwitchover, ProcedureAct, ProcedureControl, ProcedureState, Rejected, RestartAct, RestoreAct,
+    RolloutAct, RolloutPhase, RolloutPlan, RolloutStep, Secrets, SiteAct, SyncMode, UpgradeAct,
+};
+use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
+use agent_core::ids::{DataId, NodeId};
+use agent_core::pg::Lsn;
+use agent_core::rollout::{Move, next_move};
+use agent_core::time::WallTime;
+use agent_core::view::{PgObservation, Progress};
+use std::collections::BTreeMap;
+
+const AT: WallTime = WallTime(1_000);
+
+/// Each kind that can start on a primary cluster, and whether it can be paused and canceled in its first step.
+const KINDS: [(&str, bool, bool); 11] = [
+    ("switchover", false, true),
+    ("scheduled", true, true),
+    ("manual-failover", false, true),
+    ("restart", true, true),
+    ("reinit", true, true),
+    ("restore", false, true),
+    ("rollout", true, true),
+    ("upgrade", true, true),
+    ("site-follow", false, false),
+    ("password-rotation", false, false),
+    ("backup", false, true),
+];
+
+fn start(kind: &str, id: &str) -> Command {
+    let (id, at) = (request(id), AT);
+    let request = Some(id.clone());
+    match kind {
+        "switchover" => Command::StartSwitchover {
+            request: id,
+            to: N2,
+            at,
+        },
+        "scheduled" => {
+            let planned = Some(PlannedSwitchover {
+                request: id,
+                to: Some(N2),
+                due: AT,
+            });
+            Command::PlanSwitchover {
+                request,
+                planned,
+                why: String::new(),
+                at,
+            }
+        }
+        "manual-failover" => Command::OrderFailover {
+            request: id,
+            to: N2,
+            accept_data_loss: false,
+            at,
+        },
+        "restart" => {
+            let act = RestartAct::Order {
+                nodes: nodes(&[N2, N3]),
+                due: None,
+                in_place: false,
+            };
+            Command::Restart { request, act, at }
+        }
+        "reinit" => {
+            let act = Box::new(ProcedureAct::RequestReinit {
+                node: N2,
+                delete_old_data: false,
+            });
+            Command::Procedure { request, act, at }
+        }
+        "restore" => Command::Restore {
+            request,
+            act: Box::new(RestoreAct::Begin {
+                node: N2,
+                target: to(150),
+            }),
+            at,
+        },
+        "rollout" => {
+            let plan = RolloutPlan {
+                steps: vec![RolloutStep::default()],
+                ..RolloutPlan::default()
+            };
+            Command::Rollout {
+                request,
+                act: Box::new(RolloutAct::Start { plan }),
+                at,
+            }
+        }
+        "upgrade" => {
+            let act = UpgradeAct::Begin {
+                to: 18,
+                bin_dir: None,
+                port_offset: 1,
+                password: Default::default(),
+                transfer: None,
+                copies_files: false,
+            };
+            Command::Upgrade {
+                request,
+                act: Box::new(act),
+                at,
+            }
+        }
+        "site-follow" => {
+            let site = OtherSite {
+                servers: vec![("source".to_owned(), 5432)],
+                user: "site".to_owned(),
+                password: Default::default(),
+                tls: BTreeMap::new(),
+                slot: None,
+            };
+            Command::Site {
+                request,
+                act: SiteAct::Follow { site },
+                at,
+            }
+        }
+        "password-rotation" => Command::ChangeSecrets {
+            request: id,
+            secrets: Secrets::default(),
+            at,
+        },
+        "backup" => {
+            let duty = Duty {
+                kind: DutyKind::Backup,
+                id: id.0,
+                node: N3,
+                incarnation: 1,
+                due: AT,
+                attempt: 1,
+                claimed_at: AT,
+                sealed: false,
+            };
+            Command::Duty(Box::new(DutyChange::Claim { duty }))
+        }
+        other => panic!("unknown kind {other}"),
+    }
+}
+
+fn started(kind: &str) -> ClusterState {
+    let mut state = serving(SyncMode::Quorum);
+    state.level = FEATURE_LEVEL;
+    state.apply(&start(kind, "first")).unwrap();
+    state
+}
+
+fn act(state: &mut ClusterState, act: ProcedureAct) -> Result<Applied, Rejected> {
+    let request =
+        matches!(act, ProcedureAct::Control { .. }).then(|| request(&format!("r{}", state.requests.len())));
+    state.apply(&Command::Procedure {
+        request,
+        act: Box::new(act),
+        at: AT,
+    })
+}
+
+fn control(state: &mut ClusterState, control: ProcedureControl) -> Result<Applied, String> {
+    act(state, ProcedureAct::Control { id: 1, control }).map_err(|rejected| match rejected {
+        Rejected::Conflict { id, .. } => id,
+        Rejected::Gate { .. } => panic!("{rejected}"),
+    })
+}
+
+fn first(state: &ClusterState) -> ProcedureState {
+    state.procedure_status(&state.procedures.records[0]).state
+}
+
+fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
+    let change = EpochChange {
+        from: state.epoch,
+        to,
+        cause,
+        why: "test".to_owned(),
+        released: [(to, told(2, 150))].into(),
+        receipt: None,
+        sync: rule(state.epoch.0 + 1, to, 0, &[]),
+        may_lose_bytes: None,
+        at: AT,
+        decided: None,
+    };
+    state
+        .apply(&Command::ChangeEpoch(Box::new(change.decided_in(state, &[]))))
+        .unwrap();
+}
+
+fn open_gate(state: &mut ClusterState) {
+    state
+        .apply(&Command::OpenGate {
+            epoch: state.epoch,
+            timeline: state.timeline,
+            lsn: Lsn(400),
+            at: AT,
+        })
+        .unwrap();
+}
+
+fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
+    let reports = vec![
+        well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
+        well(N2, 1, standby(at(2, 300), true)),
+        well(N3, 1, standby(at(2, 300), true)),
+    ];
+    CoordinatorView {
+        wall: AT,
+        ..coordinator_view(N1, state, reports)
+    }
+}
+
+fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
+    decide(view).actions.into_iter().find_map(|action| match action {
+        ClusterAction::Propose(command) => Some(command),
+        _ => None,
+    })
+}
+
+/// Below the feature level, the list is derived from the procedures themselves.
+fn assert_records_match(state: &ClusterState, context: &str) {
+    let derived = ClusterState {
+        level: FEATURE_LEVEL - 1,
+        ..state.clone()
+    };
+    let mut expected: Vec<_> = derived
+        .procedure_records()
+        .iter()
+        .map(|record| format!("{:?}", record.key))
+        .collect();
+    let unfinished = state
+        .procedures
+        .unfinished()
+        .filter(|record| record.awaits.is_none());
+    let mut recorded: Vec<_> = unfinished.map(|record| format!("{:?}", record.key)).collect();
+    expected.sort();
+    recorded.sort();
+    assert_eq!(recorded, expected, "{context}");
+}
+
+#[test]
+fn every_kind_pauses_and_cancels_or_says_why_not() {
+    for (kind, pauses, cancels) in KINDS {
+        let mut state = started(kind);
+        let initial = if kind == "scheduled" { Scheduled } else { Running };
+        assert_eq!(
+            (state.procedures.records.len(), first(&state)),
+            (1, initial),
+            "{kind}"
+        );
+        if pauses {
+            assert_eq!(control(&mut state, Pause), Ok(Applied::Done), "{kind}");
+            assert_eq!(first(&state), Paused, "{kind}");
+            assert_eq!(proposal(&healthy(&state)), None, "{kind}");
+            assert_eq!(control(&mut state, Resume), Ok(Applied::Done), "{kind}");
+        } else {
+            assert_eq!(
+                control(&mut state, Pause),
+                Err("cannot-pause".to_owned()),
+                "{kind}"
+            );
+        }
+        assert_eq!(first(&state), initial, "{kind}");
+        assert_eq!(control(&mut state, Resume), Ok(Applied::Unchanged), "{kind}");
+        let expected = if cancels {
+            Ok(Applied::Done)
+        } else {
+            Err("cannot-cancel".to_owned())
+        };
+        assert_eq!(control(&mut state, Cancel), expected, "{kind}");
+        // These two have to clean up first.
+        if cancels && !["rollout", "upgrade"].contains(&kind) {
+            assert_eq!(first(&state), Canceled, "{kind}");
+            assert_eq!(
+                control(&mut state, Cancel),
+                Err("procedure-ended".to_owned()),
+                "{kind}"
+            );
+            assert_eq!(proposal(&healthy(&state)), None, "{kind}");
+        }
+        assert_records_match(&state, kind);
+    }
+}
+
+#[test]
+fn the_records_are_complete_for_every_pair_of_kinds_also_after_a_failover() {
+    for (one, ..) in KINDS {
+        for (other, ..) in KINDS {
+            let (mut state, context) = (started(one), format!("{one}, then {other}"));
+            let accepted = state.apply(&start(other, "second")).is_ok();
+            // A second `site follow` only changes the source.
+            let new = accepted && (one, other) != ("site-follow", "site-follow");
+            assert_eq!(state.procedures.records.len(), 1 + usize::from(new), "{context}");
+            assert_records_match(&state, &context);
+            grant(&mut state, Cause::Failover, N3);
+            open_gate(&mut state);
+            assert_records_match(&state, &context);
+            assert!(
+                state
+                    .procedures
+                    .unfinished()
+                    .all(|record| record.awaits.is_none()),
+                "{context}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_procedure_that_older_agents_started_gets_its_record_with_the_feature_level() {
+    for (kind, ..) in KINDS
+        .into_iter()
+        .filter(|(kind, ..)| !["reinit", "password-rotation"].contains(kind))
+    {
+        let mut state = serving(SyncMode::Quorum);
+        state.level = FEATURE_LEVEL - 1;
+        state.apply(&start(kind, "old")).unwrap();
+        assert!(
+            !serde_json::to_string(&state).unwrap().contains("procedures"),
+            "{kind}"
+        );
+        assert_eq!(state.procedure_records().len(), 1, "{kind}");
+        assert_eq!(
+            control(&mut state, Cancel),
+            Err("not-understood-by-all".to_owned())
+        );
+        state
+            .apply(&Command::RaiseLevel {
+                level: FEATURE_LEVEL,
+                at: AT,
+                auto_standbys: false,
+            })
+            .unwrap();
+        assert_eq!(state.procedures.unfinished().count(), 1, "{kind}");
+        let stored = serde_json::to_string(&state).unwrap();
+        assert_eq!(
+            serde_json::from_str::<ClusterState>(&stored).unwrap(),
+            state,
+            "{kind}"
+        );
+    }
+}
+
+#[test]
+fn a_change_of_primary_succeeds_only_when_its_target_accepts_writes() {
+    for (kind, cause) in [
+        ("switchover", Cause::Switchover),
+        ("manual-failover", Cause::ManualFailover),
+    ] {
+        let mut state = started(kind);
+        grant(&mut state, cause, N2);
+        assert_eq!(first(&state), Running);
+        assert_eq!(control(&mut state, Cancel), Err("cannot-cancel".to_owned()));
+        let mut replaced = state.clone();
+        grant(&mut replaced, Cause::Failover, N3);
+        assert_eq!(first(&replaced), Failed);
+        open_gate(&mut state);
+        assert_eq!(first(&state), Succeeded);
+
+        let mut state = started(kind);
+        grant(&mut state, Cause::Failover, N3);
+        assert_eq!(first(&state), Failed);
+    }
+}
+
+fn with_data(data: Option<u32>, pg: PgObservation) -> PgObservation {
+    PgObservation {
+        data: data.map(DataId),
+        ..pg
+    }
+}
+
+#[test]
+fn a_reinit_replaces_the_data_directory_exactly_once() {
+    let mut state = started("reinit");
+    let begin = |old| ProcedureAct::BeginReinit {
+        node: N2,
+        request: request("first"),
+        old,
+    };
+    let mut canceled = state.clone();
+    control(&mut canceled, Cancel).unwrap();
+    assert!(act(&mut canceled, begin(Some(DataId(7)))).is_err());
+
+    for old in [None, Some(7)] {
+        let mut state = state.clone();
+        act(&mut state, begin(old.map(DataId))).unwrap();
+        // After a crash before the rename, and after one during the copy.
+        assert!(state.reinit_due(N2, &with_data(old, down())).is_some());
+        assert_eq!(act(&mut state, begin(old.map(DataId))), Ok(Applied::Unchanged));
+        let copy = PgObservation {
+            unrecovered: true,
+            ..with_data(None, down())
+        };
+        assert!(state.reinit_due(N2, &copy).is_none());
+        assert!(state.reinit_due(N2, &with_data(Some(8), down())).is_none());
+        assert!(act(&mut state, begin(Some(DataId(8)))).is_err());
+    }
+
+    act(&mut state, begin(Some(DataId(7)))).unwrap();
+    let end = |data| {
+        let mut view = healthy(&state);
+        view.reports.reports.get_mut(&N2).unwrap().1.pg =
+            Some(with_data(Some(data), standby(at(2, 300), true)));
+        proposal(&view)
+    };
+    assert_eq!(end(7), None);
+    let end = end(8).unwrap();
+    state.apply(&end).unwrap();
+    assert_eq!(first(&state), Succeeded);
+}
+
+#[test]
+fn a_reinit_that_cannot_start_ends_and_never_runs_later() {
+    let mut promoted = started("reinit");
+    grant(&mut promoted, Cause::Failover, N2);
+    let mut stuck = started("reinit");
+    let late = CoordinatorView {
+        wall: WallTime(AT.0 + 3_600_000),
+        ..healthy(&stuck)
+    };
+    let end = proposal(&late).unwrap();
+    stuck.apply(&end).unwrap();
+    for state in [promoted, stuck] {
+        assert_eq!(first(&state), Failed);
+        assert!(state.reinit_due(N2, &down()).is_none());
+    }
+}
+
+#[test]
+fn a_password_rotation_ends_when_every_running_agent_has_applied_it() {
+    let mut state = started("password-rotation");
+    let mut view = healthy(&state);
+    for node in [N1, N2, N3] {
+        assert_eq!(proposal(&view), None);
+        view.reports.reports.get_mut(&node).unwrap().1.progress = Some(Progress {
+            rotation: Some(1),
+            ..Progress::default()
+        });
+    }
+    let end = proposal(&view).unwrap();
+    state.apply(&end).unwrap();
+    assert_eq!(first(&state), Succeeded);
+}
+
+#[test]
+fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
+    for phase in [RolloutPhase::Running, RolloutPhase::Paused, RolloutPhase::Done] {
+        let mut state = started("rollout");
+        state.rollouts.current.as_mut().unwrap().phase = phase;
+        state.apply(&start("restore", "back")).unwrap();
+        let id = request("back");
+        for act in [
+            RestoreAct::Stopped {
+                id: id.clone(),
+                released: nodes(&[N1, N2]),
+            },
+            RestoreAct::Reached {
+                id,
+                round: 1,
+                reached: reached(at(2, 150)),
+            },
+        ] {
+            state
+                .apply(&Command::Restore {
+                    request: None,
+                    act: Box::new(act),
+                    at: AT,
+                })
+                .unwrap();
+        }
+        assert_eq!(
+            state.procedure_status(&state.procedures.records[1]).state,
+            NeedsOperator
+        );
+        grant(&mut state, Cause::Restore, N2);
+        open_gate(&mut state);
+        assert_eq!(next_move(&state, N2, Some(state.epoch)), Move::Rest, "{phase:?}");
+        assert_eq!(state.procedures.unfinished().count(), 0, "{phase:?}");
+    }
+}
+
+#[test]
+fn old_records_are_discarded_and_jobs_displace_only_jobs() {
+    let mut state = started("restart");
+    for (kind, rounds) in [("switchover", 40), ("backup", 100)] {
+        for round in 0..rounds {
+            state.duties.handled.clear();
+            state.apply(&start(kind, &format!("{kind}-{round}"))).unwrap();
+            let act = Box::new(ProcedureAct::Control {
+                id: state.procedures.last_id,
+                control: Cancel,
+            });
+            state
+                .apply(&Command::Procedure {
+                    request: None,
+                    act,
+                    at: AT,
+                })
+                .unwrap();
+        }
+    }
+    let count = |kind| {
+        state
+            .procedures
+            .records
+            .iter()
+            .filter(|record| record.key.kind.name() == kind)
+            .count()
+    };
+    assert_eq!(["restart", "switchover", "backup"].map(count), [1, 30, 30]);
+}

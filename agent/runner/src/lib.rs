@@ -1,0 +1,68 @@
+//! Executes the steps of procedures.
+//!
+//! A kind of procedure supplies a step function and the code of its steps ([`Executor`]). The [`Runner`] does the rest:
+//! it claims a step, retries it, enforces its deadline, interrupts it, and records its errors.
+//!
+//! Invariants:
+//!
+//! * The replicated state alone decides the next step, so any agent can continue a procedure after a crash.
+//! * A step is executed at least once, and must be safe to repeat.
+
+mod meters;
+mod runner;
+#[cfg(test)]
+mod tests;
+
+pub use meters::Meters;
+pub use runner::Runner;
+
+use agent_core::cluster::{ClusterState, ProcedureKey, StepError};
+use futures::future::BoxFuture;
+use std::time::Duration;
+
+/// A kind of procedure, as far as this node executes it.
+pub trait Executor: Send + Sync {
+    /// Two equal steps of a procedure are the same claim. Include the epoch if a new epoch needs a new claim.
+    type Step: Copy + Eq + Send + Sync + std::fmt::Debug;
+
+    /// What this node must do in `state`.
+    fn next(&self, state: &ClusterState) -> Next<Self::Step>;
+
+    /// Makes one attempt. `state` is one for which [`Executor::next`] returned `step`.
+    fn execute<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        step: Self::Step,
+    ) -> BoxFuture<'a, Result<Then, StepError>>;
+}
+
+/// The result of a step function.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Next<S> {
+    /// Nothing, until the replicated state changes.
+    Idle,
+    /// Nothing yet. That can change without a new state, for example when the lease is acquired.
+    Poll,
+    Run(Claim<S>),
+}
+
+/// A step that this node is responsible for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim<S> {
+    pub key: ProcedureKey,
+    pub step: S,
+    /// How long the step may keep failing before it needs an operator; `None` if clients are waiting for it.
+    pub deadline: Option<Duration>,
+    /// The attempt is dropped when the claim is lost. Otherwise the step checks the state at its own safe points.
+    pub interruptible: bool,
+}
+
+/// What follows a successful attempt, unless the step function returns another step first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Then {
+    RepeatAfter(Duration),
+    Done,
+}
+
+/// The deadline of steps that no client is waiting for.
+pub const DEADLINE: Duration = Duration::from_secs(120);

@@ -1,0 +1,56 @@
+//! Measures progress within steps, for this node's reports.
+
+use agent_core::cluster::{ProcedureKind, WorkProgress, WorkUnit};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+type Measurements = BTreeMap<ProcedureKind, (Instant, WorkProgress)>;
+
+/// One meter for each kind of procedure. Clones share the meters.
+#[derive(Debug, Clone, Default)]
+pub struct Meters(Arc<Mutex<Measurements>>);
+
+impl Meters {
+    /// Sets the progress. The measurement of the rate restarts if the count falls.
+    pub fn update(&self, kind: ProcedureKind, unit: WorkUnit, done: u64, total: Option<u64>) {
+        let mut meters = self.lock();
+        match meters.get_mut(&kind) {
+            Some((_, progress)) if progress.unit == unit && progress.done <= done => {
+                progress.done = done;
+                progress.total = total;
+            }
+            _ => {
+                let progress = WorkProgress {
+                    kind,
+                    unit,
+                    done,
+                    total,
+                    initial: done,
+                    elapsed: Duration::ZERO,
+                };
+                meters.insert(kind, (Instant::now(), progress));
+            }
+        }
+    }
+
+    /// Ends the measurement.
+    pub fn clear(&self, kind: ProcedureKind) {
+        self.lock().remove(&kind);
+    }
+
+    /// All measurements as of now, so that a stall lowers the rate.
+    #[must_use]
+    pub fn report(&self) -> Vec<WorkProgress> {
+        let current = |(since, progress): &(Instant, WorkProgress)| WorkProgress {
+            elapsed: since.elapsed(),
+            ..*progress
+        };
+        self.lock().values().map(current).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Measurements> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,188 @@
+//! The loop around a step function.
+
+use crate::{Claim, Executor, Meters, Next, Then};
+use agent_core::cluster::{ClusterState, Command, ProcedureAct, ProcedureKey, Retry, StepError};
+use agent_core::redact;
+use agent_ports::wall_time::stamp;
+use agent_ports::{Consensus, failpoint};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+/// How often the step function is called for inputs outside the replicated state.
+const POLL: Duration = Duration::from_millis(500);
+/// Recording an error must not hold up the next attempt for long.
+const RECORD_WITHIN: Duration = Duration::from_secs(1);
+/// The least time between two recorded errors of one class. Messages can differ with every attempt.
+const RECORD_EVERY: Duration = Duration::from_secs(10);
+/// How much of one attempt counts toward the deadline. A long attempt has probably made progress.
+const ATTEMPT_COUNTS: Duration = Duration::from_secs(10);
+
+/// Runs one kind of procedure on this node.
+pub struct Runner<'a, E> {
+    pub executor: &'a E,
+    pub consensus: &'a dyn Consensus,
+    pub meters: &'a Meters,
+}
+
+/// The failed attempts at a step since its last success.
+#[derive(Default)]
+struct Failures {
+    lasting: Duration,
+    recorded_at: Option<Instant>,
+    logged: Option<StepError>,
+}
+
+impl<E: Executor> Runner<'_, E> {
+    /// Runs until `stop` is set or Raft has stopped.
+    pub async fn run_until(&self, mut stop: watch::Receiver<bool>) {
+        tokio::select! {
+            () = self.run() => {}
+            _ = stop.wait_for(|stop| *stop) => {}
+        }
+    }
+
+    /// Runs until Raft has stopped.
+    pub async fn run(&self) {
+        let mut states = self.consensus.watch();
+        while states.has_changed().is_ok() {
+            let state = states.borrow_and_update().clone();
+            match self.executor.next(&state) {
+                Next::Idle => drop(states.changed().await),
+                Next::Poll => drop(timeout(POLL, states.changed()).await),
+                Next::Run(claim) => {
+                    self.run_claim(&claim).await;
+                    self.meters.clear(claim.key.kind);
+                }
+            }
+        }
+    }
+
+    /// Repeats the step for as long as the step function returns it.
+    async fn run_claim(&self, claim: &Claim<E::Step>) {
+        let kind = claim.key.kind.name();
+        let mut failures = Failures::default();
+        loop {
+            let state = self.consensus.state();
+            if self.is_lost(claim, &state) {
+                return;
+            }
+            failpoint::reach(&format!("{kind}-before-step"));
+            let started = Instant::now();
+            let result = tokio::select! {
+                biased;
+                result = self.executor.execute(&state, claim.step) => result,
+                () = self.until(|state| self.is_lost(claim, state)), if claim.interruptible => {
+                    tracing::info!(kind, step = ?claim.step, "procedure step interrupted");
+                    return;
+                }
+            };
+            failpoint::reach(&format!("{kind}-after-step"));
+            let delay = match result {
+                Ok(then) => {
+                    failures = Failures::default();
+                    self.record(&claim.key, None).await;
+                    match then {
+                        Then::RepeatAfter(delay) => Some(delay),
+                        Then::Done => None,
+                    }
+                }
+                Err(_) if self.is_lost(claim, &self.consensus.state()) => return,
+                Err(error) => {
+                    failures.lasting += started.elapsed().min(ATTEMPT_COUNTS);
+                    self.fail(claim, error, &mut failures).await
+                }
+            };
+            if self.wait(claim, delay).await {
+                failures = Failures::default();
+            }
+        }
+    }
+
+    /// Logs and records an error, and returns the delay before the next attempt.
+    async fn fail(
+        &self,
+        claim: &Claim<E::Step>,
+        error: StepError,
+        failures: &mut Failures,
+    ) -> Option<Duration> {
+        let retry = Retry::after(error.class, failures.lasting, claim.deadline);
+        let error = StepError {
+            class: retry.class,
+            message: redact::status_message(&error.message),
+        };
+        let new_class = failures
+            .logged
+            .as_ref()
+            .is_none_or(|last| last.class != error.class);
+        if failures.logged.as_ref() != Some(&error) {
+            let (kind, step) = (claim.key.kind.name(), claim.step);
+            tracing::info!(kind, ?step, class = ?error.class, %error, "procedure step failed");
+            failures.logged = Some(error.clone());
+        }
+        if retry.record && (new_class || failures.recorded_at.is_none_or(|at| at.elapsed() >= RECORD_EVERY)) {
+            failures.recorded_at = Some(Instant::now());
+            if !self.record(&claim.key, Some(error)).await {
+                // An operator can only act on an error that is recorded.
+                return Some(retry.after.unwrap_or(RECORD_EVERY));
+            }
+        }
+        failures.lasting += retry.after.unwrap_or_default();
+        retry.after
+    }
+
+    /// Makes the procedure's record show `error`. Returns false if that could not be committed.
+    async fn record(&self, key: &ProcedureKey, error: Option<StepError>) -> bool {
+        // There are no records while some agents are too old for them.
+        if self
+            .consensus
+            .state()
+            .procedures
+            .find(key)
+            .is_none_or(|record| record.error == error)
+        {
+            return true;
+        }
+        let act = Box::new(ProcedureAct::Report {
+            key: key.clone(),
+            error,
+        });
+        let command = Command::Procedure {
+            request: None,
+            act,
+            at: stamp(),
+        };
+        self.consensus.propose(command, RECORD_WITHIN).await.is_ok()
+    }
+
+    /// Waits for `delay`, or without a limit. Returns true early if the claim is lost or an operator asks for a retry.
+    async fn wait(&self, claim: &Claim<E::Step>, delay: Option<Duration>) -> bool {
+        let mut had_error = false;
+        let interrupted = self.until(|state| {
+            let has_error = state
+                .procedures
+                .find(&claim.key)
+                .is_some_and(|record| record.error.is_some());
+            let resumed = std::mem::replace(&mut had_error, has_error) && !has_error;
+            resumed || self.is_lost(claim, state)
+        });
+        timeout(delay.unwrap_or(Duration::MAX), interrupted).await.is_ok()
+    }
+
+    fn is_lost(&self, claim: &Claim<E::Step>, state: &ClusterState) -> bool {
+        !matches!(self.executor.next(state), Next::Run(current) if current == *claim)
+    }
+
+    async fn until(&self, mut holds: impl FnMut(&ClusterState) -> bool) {
+        let mut states = self.consensus.watch();
+        loop {
+            let state = states.borrow_and_update().clone();
+            if holds(&state) {
+                return;
+            }
+            if let Ok(Err(_closed)) = timeout(POLL, states.changed()).await {
+                sleep(POLL).await;
+            }
+        }
+    }
+}

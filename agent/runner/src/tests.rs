@@ -1,0 +1,255 @@
+//! The runner with a scripted executor, in virtual time.
+
+use crate::{Claim, DEADLINE, Executor, Meters, Next, Runner, Then};
+use agent_core::cluster::{
+    Applied, ClusterState, Command, ErrorClass, Member, PROCEDURE_LEVEL, ProcedureAct, ProcedureControl,
+    ProcedureKey, ProcedureKind, ProcedureState, Secrets, StepError, WorkUnit,
+};
+use agent_core::ids::{NodeId, RequestId};
+use agent_core::time::WallTime;
+use agent_ports::{Consensus, ProposeError};
+use futures::future::BoxFuture;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// A cluster of one node with a password rotation in progress, and an executor for it.
+struct Rig {
+    state: watch::Sender<Arc<ClusterState>>,
+    /// The result of each attempt; `None` hangs.
+    result: Mutex<Option<Result<Then, StepError>>>,
+    attempts: AtomicU32,
+    in_flight: Arc<()>,
+    meters: Meters,
+    deadline: Option<Duration>,
+    interruptible: bool,
+}
+
+impl Rig {
+    fn new(result: Option<Result<Then, StepError>>) -> Rig {
+        let state = ClusterState {
+            level: PROCEDURE_LEVEL,
+            ..ClusterState::default()
+        };
+        let rig = Rig {
+            state: watch::channel(Arc::new(state)).0,
+            result: Mutex::new(result),
+            attempts: AtomicU32::new(0),
+            in_flight: Arc::new(()),
+            meters: Meters::default(),
+            deadline: Some(DEADLINE),
+            interruptible: false,
+        };
+        let request = RequestId("rotation".to_owned());
+        rig.apply(&Command::ChangeSecrets {
+            request,
+            secrets: Secrets::default(),
+            at: WallTime(1),
+        })
+        .unwrap();
+        rig
+    }
+
+    fn apply(&self, command: &Command) -> Result<Applied, ProposeError> {
+        let mut state = ClusterState::clone(&self.state());
+        let outcome = state.apply(command);
+        self.state.send_replace(Arc::new(state));
+        Ok(outcome?)
+    }
+
+    fn act(&self, act: ProcedureAct) {
+        self.apply(&Command::Procedure {
+            request: None,
+            act: Box::new(act),
+            at: WallTime(2),
+        })
+        .unwrap();
+    }
+
+    fn end(&self) {
+        let key = self.state().procedures.records[0].key.clone();
+        self.act(ProcedureAct::End { key, failure: None });
+    }
+
+    fn shown(&self) -> (ProcedureState, Option<ErrorClass>) {
+        let state = self.state();
+        let record = &state.procedures.records[0];
+        (
+            state.procedure_status(record).state,
+            record.error.as_ref().map(|error| error.class),
+        )
+    }
+
+    /// The number of attempts in the next `seconds`.
+    async fn attempts_in(&self, seconds: u64) -> u32 {
+        let before = self.attempts.load(Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        self.attempts.load(Ordering::SeqCst) - before
+    }
+
+    async fn during(&self, test: impl Future<Output = ()>) {
+        let runner = Runner {
+            executor: self,
+            consensus: self,
+            meters: &self.meters,
+        };
+        tokio::select! {
+            biased;
+            () = test => {}
+            () = runner.run() => panic!("the runner exited"),
+        }
+    }
+}
+
+impl Executor for Rig {
+    type Step = ();
+
+    fn next(&self, state: &ClusterState) -> Next<()> {
+        state.procedures.rotation.as_ref().map_or(Next::Idle, |request| {
+            Next::Run(Claim {
+                key: ProcedureKey::new(ProcedureKind::PasswordRotation, request),
+                step: (),
+                deadline: self.deadline,
+                interruptible: self.interruptible,
+            })
+        })
+    }
+
+    fn execute<'a>(&'a self, _: &'a ClusterState, (): ()) -> BoxFuture<'a, Result<Then, StepError>> {
+        self.attempts.fetch_add(1, Ordering::SeqCst);
+        self.meters
+            .update(ProcedureKind::PasswordRotation, WorkUnit::Rows, 0, Some(100));
+        let (result, in_flight) = (self.result.lock().unwrap().clone(), Arc::clone(&self.in_flight));
+        Box::pin(async move {
+            let _in_flight = in_flight;
+            match result {
+                Some(result) => result,
+                None => std::future::pending().await,
+            }
+        })
+    }
+}
+
+impl Consensus for Rig {
+    fn state(&self) -> Arc<ClusterState> {
+        self.state.borrow().clone()
+    }
+    fn watch(&self) -> watch::Receiver<Arc<ClusterState>> {
+        self.state.subscribe()
+    }
+    fn node_id(&self) -> NodeId {
+        NodeId(1)
+    }
+    fn raft_leader(&self) -> Option<NodeId> {
+        Some(NodeId(1))
+    }
+    fn leads(&self) -> bool {
+        true
+    }
+    fn applied_index(&self) -> u64 {
+        0
+    }
+    fn failed(&self) -> BoxFuture<'_, String> {
+        Box::pin(std::future::pending())
+    }
+    fn propose(&self, command: Command, _: Duration) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        Box::pin(async move { self.apply(&command) })
+    }
+    fn add_member(&self, _: RequestId, _: Member) -> BoxFuture<'_, Result<NodeId, ProposeError>> {
+        panic!("the runner adds no members")
+    }
+    fn remove_member(&self, _: RequestId, _: NodeId) -> BoxFuture<'_, Result<(), ProposeError>> {
+        panic!("the runner removes no members")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_persistent_error_is_recorded_then_needs_an_operator_then_clears() {
+    let rig = Rig::new(Some(Err(StepError::retry("connection refused"))));
+    rig.during(async {
+        assert!(rig.attempts_in(1).await > 1);
+        assert_eq!(rig.shown(), (ProcedureState::Running, None));
+        rig.attempts_in(10).await;
+        assert_eq!(rig.shown(), (ProcedureState::Running, Some(ErrorClass::Retry)));
+        rig.attempts_in(DEADLINE.as_secs()).await;
+        assert_eq!(
+            rig.shown(),
+            (ProcedureState::NeedsOperator, Some(ErrorClass::NeedsOperator))
+        );
+        assert_eq!(rig.attempts_in(60).await, 2);
+        *rig.result.lock().unwrap() = Some(Ok(Then::Done));
+        assert_eq!(rig.attempts_in(600).await, 1);
+        assert_eq!(rig.shown(), (ProcedureState::Running, None));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_that_clients_wait_for_never_slows_down() {
+    let rig = Rig {
+        deadline: None,
+        ..Rig::new(Some(Err(StepError::retry("connection refused"))))
+    };
+    rig.during(async {
+        rig.attempts_in(3_600).await;
+        assert_eq!(rig.attempts_in(10).await, 10);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fatal_error_is_redacted_and_retried_only_on_request() {
+    let rig = Rig::new(Some(Err(StepError::fatal(
+        "could not use host=a password=MARKER",
+    ))));
+    rig.during(async {
+        assert_eq!(rig.attempts_in(3_600).await, 1);
+        assert_eq!(
+            rig.shown(),
+            (ProcedureState::NeedsOperator, Some(ErrorClass::Fatal))
+        );
+        assert!(!format!("{:?}", rig.state().procedures).contains("MARKER"));
+        rig.act(ProcedureAct::Control {
+            id: 1,
+            control: ProcedureControl::Resume,
+        });
+        assert_eq!(rig.attempts_in(3_600).await, 1);
+        assert_eq!(rig.shown().1, Some(ErrorClass::Fatal));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_claim_drops_only_an_interruptible_attempt() {
+    for interruptible in [true, false] {
+        let rig = Rig {
+            interruptible,
+            ..Rig::new(None)
+        };
+        rig.during(async {
+            assert_eq!(rig.attempts_in(5).await, 1);
+            rig.end();
+            assert_eq!(rig.attempts_in(5).await, 0);
+            assert_eq!(Arc::strong_count(&rig.in_flight) == 1, interruptible);
+            assert_eq!(rig.meters.report().is_empty(), interruptible);
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn meters_give_the_rate_and_the_time_left_only_when_they_are_known() {
+    let (meters, kind) = (Meters::default(), ProcedureKind::Reinit);
+    let measured = || (meters.report()[0].per_second(), meters.report()[0].time_left());
+    meters.update(kind, WorkUnit::Bytes, 100, Some(1_000));
+    assert_eq!(measured(), (None, None));
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(measured(), (Some(0), None));
+    meters.update(kind, WorkUnit::Bytes, 400, Some(1_000));
+    assert_eq!(measured(), (Some(150), Some(Duration::from_secs(4))));
+    meters.update(kind, WorkUnit::Bytes, 1_100, Some(1_000));
+    assert_eq!(measured(), (Some(500), None));
+    meters.update(kind, WorkUnit::Bytes, 0, None);
+    assert_eq!(measured(), (None, None));
+}

@@ -1,0 +1,41 @@
+//! Keeps `Start` from beginning an upgrade that `Plan` would block, whichever client sends it.
+
+use agent_ports::refusal::refuse;
+use proto::upgrade::{PlanReply, PlanRequest};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use tonic::{Code, Status};
+
+/// How long a passed plan is reused. The checks visit every database, and clients usually run them just before.
+const VALID_FOR: Duration = Duration::from_secs(60);
+
+/// The last plan, if it passed.
+#[derive(Default)]
+pub(super) struct PassedPlan(Mutex<Option<(PlanRequest, Instant)>>);
+
+impl PassedPlan {
+    pub(super) fn remember(&self, request: PlanRequest, reply: &PlanReply) {
+        let passed = reject_blocked(reply).is_ok().then(|| (request, Instant::now()));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = passed;
+    }
+
+    /// Whether `request` has just passed. A result is used once.
+    pub(super) fn take(&self, request: &PlanRequest) -> bool {
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        last.is_some_and(|(passed, at)| passed == *request && at.elapsed() < VALID_FOR)
+    }
+}
+
+pub(super) fn reject_blocked(reply: &PlanReply) -> Result<(), Status> {
+    let blocking = reply.checks.iter().filter(|check| check.verdict == "block");
+    let ids: Vec<&str> = blocking.map(|check| check.id.as_str()).collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+    Err(refuse(
+        Code::FailedPrecondition,
+        "upgrade-blocked",
+        format!("these checks block the upgrade: {}", ids.join(", ")),
+        "Run `pgctl upgrade plan` for the details, and fix the problems marked BLOCK.",
+    ))
+}

@@ -1,0 +1,111 @@
+//! Connects the upgrade's step function and its steps to the runner.
+
+use super::executor::Job;
+use super::{Upgrades, room};
+use agent_core::cluster::{
+    ClusterState, ProcedureKey, ProcedureKind, StepError, UpgradePhase, UpgradeStep, next_upgrade_step,
+};
+use agent_core::ids::Epoch;
+use agent_runner::{Claim, DEADLINE, Executor, Next, Runner, Then};
+use futures::future::BoxFuture;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Between the attempts of a step that is making progress.
+const SOON: Then = Then::RepeatAfter(Duration::from_millis(500));
+/// Between the attempts of a step that only maintains the present condition.
+const OCCASIONALLY: Then = Then::RepeatAfter(Duration::from_secs(5));
+
+impl Upgrades {
+    /// Executes upgrades while this node is the primary, until `stop` is set or Raft has stopped.
+    pub async fn run(self: Arc<Self>, stop: watch::Receiver<bool>) {
+        let runner = Runner {
+            executor: self.as_ref(),
+            consensus: self.consensus.as_ref(),
+            meters: &self.meters,
+        };
+        runner.run_until(stop).await;
+    }
+}
+
+impl Executor for Upgrades {
+    /// With the number of phase changes, so that returning to a phase is a new claim.
+    type Step = (Epoch, u64, UpgradeStep);
+
+    fn next(&self, state: &ClusterState) -> Next<Self::Step> {
+        let (Some(upgrade), Some(_)) = (&state.upgrade, &self.server) else {
+            return Next::Idle;
+        };
+        let low_on_space =
+            upgrade.phase == UpgradePhase::Copying && room::scarce(state, &(self.reports)()).is_some();
+        let Some(step) = next_upgrade_step(state, self.consensus.node_id(), (self.writable)(), low_on_space)
+        else {
+            return Next::Poll;
+        };
+        Next::Run(Claim {
+            key: ProcedureKey::new(ProcedureKind::Upgrade, &upgrade.id),
+            step: (state.epoch, state.clients.turn, step),
+            deadline: (!may_block_clients(step)).then_some(DEADLINE),
+            // The statement of a dropped attempt could create a slot after the cleanup has finished.
+            interruptible: false,
+        })
+    }
+
+    fn execute<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        (epoch, _, step): Self::Step,
+    ) -> BoxFuture<'a, Result<Then, StepError>> {
+        Box::pin(async move {
+            let (Some(upgrade), Some(server)) = (&state.upgrade, &self.server) else {
+                return Ok(Then::Done);
+            };
+            let job = Job {
+                room: self,
+                server,
+                state,
+                upgrade,
+                epoch,
+            };
+            let result = job.execute(step).await;
+            if let Err(error) = &result {
+                // `pgctl upgrade status` shows the note.
+                job.note(&error.message, false, None).await;
+            }
+            result
+        })
+    }
+}
+
+fn may_block_clients(step: UpgradeStep) -> bool {
+    use UpgradeStep::{Convert, CutOver, Enter, HandOver, Switched};
+    matches!(step, Enter(_) | CutOver | Switched(_) | Convert | HandOver)
+}
+
+impl Job<'_> {
+    async fn execute(&self, step: UpgradeStep) -> Result<Then, StepError> {
+        match step {
+            UpgradeStep::Enter(phase) => self.reach(phase).await?,
+            UpgradeStep::Build => self.build().await?,
+            UpgradeStep::Copy => self.copy().await?,
+            UpgradeStep::PauseForSpace => self.pause_by_itself().await?,
+            UpgradeStep::Hold => self.hold().await?,
+            UpgradeStep::Follow => self.follow().await?,
+            UpgradeStep::CutOver => self.cut_over().await?,
+            UpgradeStep::Switched(order) => self.switched(order).await?,
+            UpgradeStep::Abort => self.give_up().await?,
+            UpgradeStep::Finish => self.finish().await?,
+            UpgradeStep::Prepare => self.prepare().await?,
+            UpgradeStep::Ready { .. } => self.stop_if_ordered().await?,
+            UpgradeStep::Convert => self.convert().await?,
+            UpgradeStep::HandOver if self.bring().await? => return Ok(Then::Done),
+            UpgradeStep::HandOver => return Ok(Then::RepeatAfter(Duration::from_millis(200))),
+        }
+        Ok(match step {
+            UpgradeStep::Hold | UpgradeStep::Follow | UpgradeStep::Switched(None) => OCCASIONALLY,
+            UpgradeStep::Ready { cutover: false } => Then::RepeatAfter(Duration::from_secs(30)),
+            _ => SOON,
+        })
+    }
+}

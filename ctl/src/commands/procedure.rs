@@ -1,0 +1,252 @@
+//! `pgctl procedure`: one interface to every long operation.
+
+mod display;
+
+use super::Frame;
+use crate::failure::Failure;
+use crate::output::{self, Format, Meter, confirm};
+use crate::session::{Intent, Session};
+use proto::Named;
+use proto::procedure::procedures_client::ProceduresClient;
+use proto::procedure::{ControlRequest, GetRequest, Kind, ListReply, ListRequest, Procedure, State};
+use std::time::{Duration, Instant};
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+const POLL: Duration = Duration::from_millis(500);
+/// How long no agent may answer while a procedure is watched.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// List, watch, pause, resume or cancel long operations
+///
+/// Switchovers, manual failovers, restarts, reinitializations, in-place restores, rollouts, major upgrades, site
+/// changes, password rotations and scheduled jobs are procedures. They continue if the command that started them exits.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pgctl procedure list --all
+  pgctl procedure watch 12
+  pgctl procedure pause restart")]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// List the procedures in progress
+    List {
+        /// Include recently ended procedures
+        #[arg(long)]
+        all: bool,
+    },
+    /// Show a procedure's step, progress and last error
+    Show(Target),
+    /// Show a procedure's progress until it ends
+    ///
+    /// Exits with code 1 unless the procedure succeeds.
+    Watch(Target),
+    /// Hold back a procedure's next step
+    Pause(Target),
+    /// Continue a paused procedure, or retry its failed step immediately
+    Resume(Target),
+    /// Cancel a procedure and wait for its cleanup
+    Cancel {
+        #[command(flatten)]
+        target: Target,
+        /// Do not wait for the cleanup
+        #[arg(long)]
+        no_wait: bool,
+        /// Do not prompt for confirmation
+        #[arg(long, short = 'y')]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Target {
+    /// Procedure ID, or a kind such as restart: the one in progress, or else the latest
+    #[arg(value_name = "ID|KIND", value_parser = selector)]
+    procedure: Selector,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Selector {
+    Id(u64),
+    Kind(i32),
+}
+
+fn selector(text: &str) -> Result<Selector, String> {
+    match (text.parse(), Kind::number_of(text)) {
+        (Ok(id @ 1..), _) => Ok(Selector::Id(id)),
+        (_, kind @ 1..) => Ok(Selector::Kind(kind)),
+        _ => {
+            let kinds: Vec<&str> = Kind::NAMES.iter().map(|(_, name)| *name).collect();
+            Err(format!("must be a procedure ID or one of: {}", kinds.join(", ")))
+        }
+    }
+}
+
+pub(super) type Client = ProceduresClient<Channel>;
+
+pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+    let session = &frame.session;
+    let control = |id| ControlRequest {
+        request: Session::request_id(),
+        id,
+    };
+    let procedure = match &args.command {
+        Command::List { all } => return display::list(frame.format, &list(session, *all).await?),
+        Command::Show(target) => find(session, target).await?,
+        Command::Watch(target) => {
+            let found = find(session, target).await?;
+            let ended = watch(session, by_id(found.id), |now| match frame.format {
+                Format::Json => output::json_line(now),
+                Format::Table => output::one_line(display::summary(now)),
+            });
+            return expect(&ended.await?, State::Succeeded);
+        }
+        Command::Pause(target) => {
+            let request = control(find(session, target).await?.id);
+            ask(session, Intent::Write, async |mut client| {
+                client.pause(request.clone()).await
+            })
+            .await?
+        }
+        Command::Resume(target) => {
+            let request = control(find(session, target).await?.id);
+            ask(session, Intent::Write, async |mut client| {
+                client.resume(request.clone()).await
+            })
+            .await?
+        }
+        Command::Cancel { target, no_wait, yes } => {
+            let found = find(session, target).await?;
+            confirm(&format!("Cancel {}?", display::title(&found)), *yes)?;
+            let request = control(found.id);
+            let mut now = ask(session, Intent::Write, async |mut client| {
+                client.cancel(request.clone()).await
+            })
+            .await?;
+            if !no_wait {
+                now = watch(session, by_id(found.id), |_| Ok(())).await?;
+                expect(&now, State::Canceled)?;
+            }
+            now
+        }
+    };
+    display::show(frame.format, &procedure)
+}
+
+pub(super) async fn ask<T>(
+    session: &Session,
+    intent: Intent,
+    ask: impl AsyncFn(Client) -> Result<Response<T>, Status>,
+) -> Result<T, Failure> {
+    session
+        .call_over(intent, async |channel| ask(Client::new(channel)).await)
+        .await
+}
+
+async fn list(session: &Session, all: bool) -> Result<ListReply, Failure> {
+    ask(session, Intent::Read, async |mut client| {
+        client.list(ListRequest { all }).await
+    })
+    .await
+}
+
+async fn get(session: &Session, request: &GetRequest) -> Result<Procedure, Failure> {
+    ask(session, Intent::Read, async |mut client| {
+        client.get(request.clone()).await
+    })
+    .await
+}
+
+fn by_id(id: u64) -> GetRequest {
+    GetRequest {
+        id,
+        request: String::new(),
+    }
+}
+
+async fn find(session: &Session, target: &Target) -> Result<Procedure, Failure> {
+    let kind = match target.procedure {
+        Selector::Id(id) => return get(session, &by_id(id)).await,
+        Selector::Kind(kind) => kind,
+    };
+    let name = Kind::name_of(kind);
+    let mut all = list(session, true).await?.procedures;
+    all.retain(|procedure| procedure.kind == kind);
+    if all.iter().any(|procedure| procedure.ended_unix_ms.is_none()) {
+        all.retain(|procedure| procedure.ended_unix_ms.is_none());
+        if all.len() > 1 {
+            return Err(Failure::usage(format!(
+                "several procedures of kind \"{name}\" are in progress; specify an ID from \"pgctl procedure list\""
+            )));
+        }
+    }
+    match all.pop() {
+        Some(found) if found.id > 0 => Ok(found),
+        Some(_) => Err(Failure::Refused {
+            id: "not-understood-by-all".to_owned(),
+            message: "not every agent supports procedures".to_owned(),
+            next: "Upgrade the agents that \"pgctl status\" lists as outdated.".to_owned(),
+        }),
+        None => Err(Failure::refused(
+            "no-such-procedure",
+            format!("there is no recent procedure of kind \"{name}\""),
+        )),
+    }
+}
+
+/// Returns the procedure once it has ended. Calls `changed` with each new step, state or error, and shows the progress
+/// in between on a terminal. Polling lets any agent take over from one that fails.
+pub(super) async fn watch(
+    session: &Session,
+    selector: GetRequest,
+    mut changed: impl FnMut(&Procedure) -> Result<(), Failure>,
+) -> Result<Procedure, Failure> {
+    let (mut answered, mut last, mut meter) = (Instant::now(), None, None);
+    loop {
+        match get(session, &selector).await {
+            Ok(now) => {
+                answered = Instant::now();
+                let stage = Some((now.state, now.step.clone(), now.error.clone()));
+                if stage != last {
+                    (last, meter) = (stage, None);
+                    changed(&now)?;
+                }
+                if now.ended_unix_ms.is_some() {
+                    session.wait_until_visible().await;
+                    return Ok(now);
+                }
+                if let Some(progress) = &now.progress {
+                    meter
+                        .get_or_insert_with(|| Meter::of(&now.step))
+                        .tell(display::progress(progress));
+                }
+            }
+            Err(failure) if answered.elapsed() > RECONNECT_TIMEOUT => {
+                return Err(Failure::Unknown {
+                    message: format!("could not read the state of the procedure: {}", failure.message()),
+                    next: "The procedure continues. Check \"pgctl procedure list --all\".".to_owned(),
+                });
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn expect(ended: &Procedure, state: State) -> Result<(), Failure> {
+    if ended.state() == state {
+        return Ok(());
+    }
+    let state = State::name_of(ended.state);
+    let message = format!(
+        "{} ended in state \"{state}\": {}",
+        display::title(ended),
+        ended.detail
+    );
+    Err(Failure::refused(&format!("procedure-{state}"), message))
+}

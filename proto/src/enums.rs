@@ -1,0 +1,48 @@
+//! Enum values by name, and the enum fields that accompany released string fields.
+
+/// An enum whose values have names such as `needs-operator`.
+pub trait Named {
+    /// Every value except the unspecified one.
+    const NAMES: &[(i32, &str)];
+
+    /// 0, the unspecified value, if `name` is unknown.
+    #[must_use]
+    fn number_of(name: &str) -> i32 {
+        Self::NAMES
+            .iter()
+            .find(|(_, known)| *known == name)
+            .map_or(0, |(number, _)| *number)
+    }
+
+    /// "unknown" for a value that a newer version has added.
+    #[must_use]
+    fn name_of(number: i32) -> &'static str {
+        Self::NAMES
+            .iter()
+            .find(|(known, _)| *known == number)
+            .map_or("unknown", |(_, name)| name)
+    }
+}
+
+/// A message in which each field `x_enum` can be made equal to its string field `x`.
+pub trait FillEnums {
+    fn fill_enums(&mut self);
+}
+
+fn fill<E: Named>(text: &mut String, number: &mut i32) {
+    if !text.is_empty() {
+        *number = E::number_of(text);
+    } else if *number != 0 {
+        *text = E::name_of(*number).to_owned();
+    }
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+pub(crate) fn as_name<E: Named, S: serde::Serializer>(
+    number: &i32,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(E::name_of(*number))
+}
+
+include!(concat!(env!("OUT_DIR"), "/enums.rs"));

@@ -1,0 +1,118 @@
+//! The gRPC API as other programs see it: `grpcurl` through reflection, and the Node.js example.
+
+use crate::scene::in_sync;
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use tokio::process::Command;
+
+/// The output of a program, or its error output as the error.
+async fn run(command: &mut Command) -> Result<String> {
+    let output = command.kill_on_drop(true).output().await?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+async fn grant(cluster: &Cluster, role: &str) -> Result<PathBuf> {
+    let file = cluster.lab().dir().join(role);
+    std::fs::write(
+        &file,
+        cluster
+            .pgctl_ok(&["access", "grant", role, "--role", role, "--for", "1h"])
+            .await?,
+    )?;
+    Ok(file)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
+    let Some(programs) = std::env::var_os("PGCTL_TEST_GRPC_CLIENTS").map(PathBuf::from) else {
+        lab::skip("PGCTL_TEST_GRPC_CLIENTS", "the variable is not set");
+        return Ok(());
+    };
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "clients")
+        .data_nodes(2)
+        .witnesses(1)
+        .build()?;
+    in_sync(&mut cluster).await?;
+    let witness = cluster
+        .nodes()
+        .iter()
+        .find(|node| node.is_witness())
+        .context("a witness")?;
+    let agent = witness.peer_address().to_string();
+    let (viewer, operator) = (
+        grant(&cluster, "viewer").await?,
+        grant(&cluster, "operator").await?,
+    );
+    let admin = grant(&cluster, "admin").await?;
+    let grpcurl = async |credential: &Path, request: &str, method: &str| {
+        let mut command = Command::new(programs.join("grpcurl"));
+        for option in ["-cacert", "-cert", "-key"] {
+            command.arg(option).arg(credential);
+        }
+        run(command.args([
+            "-authority",
+            "agent.pgctl.internal",
+            "-d",
+            request,
+            &agent,
+            method,
+        ]))
+        .await
+    };
+
+    let services = grpcurl(&viewer, "{}", "list").await?;
+    ensure!(
+        services.contains("pgctl.procedure.v1.Procedures") && !services.contains("peer"),
+        "{services}"
+    );
+    let shown: Value =
+        serde_json::from_str(&grpcurl(&viewer, "{}", "pgctl.control.v1.Control/GetCluster").await?)?;
+    for member in shown["members"].as_array().context("members")? {
+        let role = member["role"].as_str().context("a role")?.to_uppercase();
+        ensure!(member["roleEnum"] == format!("MEMBER_ROLE_{role}"), "{member}");
+    }
+    ensure!(shown["sync"]["modeEnum"] == "SYNC_MODE_QUORUM", "{shown}");
+    ensure!(
+        !cluster
+            .pgctl_ok(&["status", "-o", "json"])
+            .await?
+            .contains("_enum")
+    );
+
+    // The enum selects the action, and the agent runs the checks of an upgrade itself.
+    let cutover = r#"{"request": "a", "order_enum": "ACTION_CUTOVER"}"#;
+    let error = grpcurl(&admin, cutover, "pgctl.upgrade.v1.Upgrade/Direct")
+        .await
+        .err()
+        .context("no upgrade")?;
+    ensure!(error.to_string().contains("no upgrade is in progress"), "{error}");
+    let downgrade = r#"{"request": "b", "to": 13, "port_offset": 1}"#;
+    let error = grpcurl(&admin, downgrade, "pgctl.upgrade.v1.Upgrade/Start")
+        .await
+        .err()
+        .context("a blocker")?;
+    ensure!(error.to_string().contains("block the upgrade"), "{error}");
+
+    let example = async |credential: &Path| {
+        run(Command::new(programs.join("restart")).arg(&agent).arg(credential)).await
+    };
+    let error = example(&viewer)
+        .await
+        .err()
+        .context("a viewer restarted the servers")?;
+    ensure!(error.to_string().contains("permission denied"), "{error}");
+    let output = example(&operator).await?;
+    ensure!(
+        output.contains("restarting n") && output.contains("STATE_SUCCEEDED"),
+        "{output}"
+    );
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! `pgctl procedure` on real clusters, and procedures that must survive an agent's crash.
+
+use crate::archive::{archived_up_to_now, place};
+use crate::rollouts::{OWNER, Stage};
+use crate::scene::{RECOVERY, Scene, refused, until_value, with_goods};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, sql, wait_until};
+use serde_json::Value;
+
+async fn procedure(cluster: &Cluster, args: &[&str]) -> Result<Value> {
+    let output = cluster
+        .pgctl_ok(&[&["-o", "json", "procedure"], args].concat())
+        .await?;
+    serde_json::from_str(&output).context(output)
+}
+
+async fn until(cluster: &Cluster, kind: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
+    wait_until(&format!("the {kind} has come far enough"), RECOVERY, || async {
+        let shown = procedure(cluster, &["show", kind]).await?;
+        ensure!(holds(&shown), "{shown}");
+        Ok(shown)
+    })
+    .await
+}
+
+async fn all_ended(cluster: &Cluster) -> Result<()> {
+    let listed = procedure(cluster, &["list"]).await?;
+    ensure!(listed["procedures"] == serde_json::json!([]), "{listed}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollout_shows_its_rate_and_is_paused_resumed_and_canceled() -> Result<()> {
+    let lab = Lab::new()?;
+    let script = "UPDATE orders SET touched = 1 WHERE pg_sleep(0.02) IS NOT NULL;";
+    let stage = Stage::set(&lab, "controls", &["shop"], script).await?;
+    let cluster = &stage.scene.cluster;
+    let script = stage.script.to_str().context("a UTF-8 path")?;
+    cluster
+        .pgctl_ok(&["ddl", "apply", "--yes", "--detach", "--database", "shop", script])
+        .await?;
+    let shown = until(cluster, "rollout", |shown| {
+        shown["progress"]["time_left_ms"].is_u64()
+    })
+    .await?;
+    ensure!(
+        shown["progress"]["unit"] == "rows" && shown["progress"]["total"] == 4000,
+        "{shown}"
+    );
+    let id = shown["id"].to_string();
+
+    let access = lab.dir().join("operator.access");
+    std::fs::write(
+        &access,
+        cluster
+            .pgctl_ok(&["access", "grant", "ann", "--role", "operator", "--for", "1h"])
+            .await?,
+    )?;
+    let as_operator = [
+        "--secret-file",
+        access.to_str().context("a UTF-8 path")?,
+        "procedure",
+        "pause",
+        &id,
+    ];
+    let denied = cluster.pgctl(&as_operator).await?;
+    ensure!(
+        String::from_utf8_lossy(&denied.stderr).contains("permission denied"),
+        "{denied:?}"
+    );
+
+    ensure!(procedure(cluster, &["pause", &id]).await?["state"] == "paused");
+    cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+    ensure!(procedure(cluster, &["show", "switchover"]).await?["state"] == "succeeded");
+    ensure!(procedure(cluster, &["resume", &id]).await?["state"] == "running");
+    until(cluster, "rollout", |shown| shown["progress"].is_object()).await?;
+    ensure!(procedure(cluster, &["cancel", &id, "--yes"]).await?["state"] == "canceled");
+    stage.until("aborted").await?;
+    ensure!(cluster.pgctl(&["procedure", "watch", &id]).await?.status.code() == Some(1));
+    ensure!(cluster.pgctl(&["procedure", "show", "999"]).await?.status.code() == Some(1));
+    ensure!(
+        cluster
+            .pgctl(&["procedure", "show", "reboot"])
+            .await?
+            .status
+            .code()
+            == Some(2)
+    );
+    all_ended(cluster).await?;
+    stage.scene.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reinit_survives_a_crash_before_and_after_the_rename() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut scene = Scene::start(&lab, "reinit", |builder| builder).await?;
+    let name = scene.others[0].clone();
+    for (round, failpoint) in ["reinit-recorded", "reinit-data-set-aside"]
+        .into_iter()
+        .enumerate()
+    {
+        let cluster = &mut scene.cluster;
+        cluster.node(&name).arm_failpoint(failpoint)?;
+        // The agent can die before it replies.
+        cluster.pgctl(&["reinit", &name, "--yes", "--no-wait"]).await?;
+        cluster.node(&name).wait_for_failpoint(failpoint).await?;
+        cluster.node_mut(&name).start().await?;
+        cluster.pgctl_ok(&["procedure", "watch", "reinit"]).await?;
+        cluster.wait_all_in_sync(RECOVERY).await?;
+        let parent = cluster.node(&name).data_dir()?.parent().context("a parent")?;
+        let entries = std::fs::read_dir(parent)?
+            .flatten()
+            .filter(|entry| entry.path().is_dir());
+        let set_aside = entries.filter(|entry| entry.file_name().to_string_lossy().contains(".diverged-"));
+        assert_eq!(set_aside.count(), round + 1, "{failpoint}");
+    }
+    scene.cluster.pgctl_ok(&["access", "passwords"]).await?;
+    scene
+        .cluster
+        .pgctl_ok(&["procedure", "watch", "password-rotation"])
+        .await?;
+    all_ended(&scene.cluster).await?;
+    scene.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_canceled_job_stops_and_a_restore_does_not_repeat_the_rollout_that_it_undid() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "undo").repository(&place(&lab)?);
+    let mut cluster = builder.rollout_role(OWNER).build()?;
+    let (primary, address) = with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["config", "set", "backup_rate_mb=1"]).await?;
+    cluster.pgctl_ok(&["backup", "create", "--order"]).await?;
+    let job = until(&cluster, "backup", |shown| {
+        shown["progress"]["done"].as_u64() > Some(0)
+    })
+    .await?;
+    refused(&cluster, &["procedure", "pause", "backup"], "cannot-pause").await?;
+    ensure!(procedure(&cluster, &["cancel", "backup", "--yes"]).await?["state"] == "canceled");
+    let source = cluster
+        .node(job["node"].as_str().context("a node")?)
+        .pg_address()?;
+    until_value(source, "SELECT count(*) FROM pg_stat_progress_basebackup", "0").await?;
+    cluster.pgctl_ok(&["config", "set", "backup_rate_mb=0"]).await?;
+    all_ended(&cluster).await?;
+
+    let setup = format!(
+        "CREATE ROLE {OWNER} LOGIN; ALTER TABLE goods ADD note text; ALTER TABLE goods OWNER TO {OWNER}; \
+         GRANT ALL ON SCHEMA public TO {OWNER}; GRANT ALL ON DATABASE postgres TO {OWNER}"
+    );
+    sql::query(address, &setup).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    sql::query(address, "SELECT pg_create_restore_point('before')").await?;
+    let script = lab.dir().join("mistake.sql");
+    std::fs::write(&script, "ALTER TABLE goods ADD COLUMN mistake text;")?;
+    cluster
+        .pgctl_ok(&[
+            "ddl",
+            "apply",
+            "--yes",
+            "--database",
+            "postgres",
+            script.to_str().context("a UTF-8 path")?,
+        ])
+        .await?;
+    archived_up_to_now(&cluster, &primary).await?;
+    cluster
+        .pgctl_ok(&["restore", "--in-place", "--to-name", "before", "--yes"])
+        .await?;
+    ensure!(procedure(&cluster, &["show", "restore"]).await?["state"] == "needs-operator");
+    cluster.pgctl_ok(&["restore", "--commit", "--yes"]).await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.pgctl_ok(&["procedure", "watch", "restore"]).await?;
+    // The restore requests a backup, which takes longer than the rollout would.
+    until(&cluster, "backup", |shown| shown["state"] == "succeeded").await?;
+    let columns =
+        "SELECT count(*) FROM pg_attribute WHERE attrelid = 'goods'::regclass AND attname = 'mistake'";
+    assert_eq!(
+        sql::value(cluster.node(&primary).pg_address()?, columns).await?,
+        "0"
+    );
+    Ok(())
+}
