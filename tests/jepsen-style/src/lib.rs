@@ -5,10 +5,13 @@
 //! | judge a history | [`checker`]: pure functions, which know nothing of clusters |
 //! | make one | [`workload`]: clients, what they ask for and what they remember |
 //! | break things | [`nemesis`]: faults, schedules from a seed, and how each fault is made and mended |
+//! | issue commands meanwhile | [`operator`], with the pooler, replicas and repository of [`environment`] |
 //! | do all of it | [`run`] |
 
 pub mod checker;
+pub mod environment;
 pub mod nemesis;
+pub mod operator;
 pub mod rng;
 pub mod run;
 pub mod workload;

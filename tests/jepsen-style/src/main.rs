@@ -3,6 +3,7 @@
 use anyhow::{Context, Result};
 use clap::Parser;
 use jepsen::nemesis::Fault;
+use jepsen::operator::Action;
 use jepsen::run::{self, Options};
 use jepsen::workload::Kind;
 use std::os::unix::process::CommandExt;
@@ -45,7 +46,7 @@ fn in_own_mounts() -> Result<()> {
 #[tokio::main]
 async fn judged(options: &Options) -> Result<bool> {
     let summary = tokio::select! {
-        summary = run::run(options) => summary?,
+        summary = Box::pin(run::run(options)) => summary?,
         why = lab::interrupted() => return Err(why),
     };
     run::print(&summary);
@@ -65,4 +66,8 @@ fn list() {
         );
     }
     println!("Scenario that runs alone and is not part of \"all\": overload");
+    println!("Actions for --operator:");
+    for action in Action::ALL {
+        println!("  {:18} {}", action.name(), action.what());
+    }
 }

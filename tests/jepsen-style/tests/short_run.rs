@@ -10,19 +10,14 @@ use std::process::Stdio;
 /// How long faults are made, seconds.
 const TIME: &str = "120";
 
-/// Always the same schedule, so that a red run can be repeated; `make jepsen` is for new ones.
-#[test]
-fn a_short_run_holds() -> Result<()> {
-    let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("jepsen");
+/// Runs the program, which must find no violation. Returns the summary and the output.
+fn run(name: &str, arguments: &[&str]) -> Result<(Value, String)> {
+    let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let mut command = children::command(env!("CARGO_BIN_EXE_jepsen"), Lifetime::WithUs);
     command
         .args([
             "--seed",
             "1",
-            "--nemeses",
-            "all",
-            "--time",
-            TIME,
             "--nodes",
             "3",
             "--mode",
@@ -30,6 +25,7 @@ fn a_short_run_holds() -> Result<()> {
             "--profile",
             "default",
         ])
+        .args(arguments)
         .arg("--out")
         .arg(&out)
         .stdin(Stdio::null())
@@ -45,6 +41,13 @@ fn a_short_run_holds() -> Result<()> {
     let summary = std::fs::read_to_string(out.join("summary.json")).context("a summary")?;
     let summary: Value = serde_json::from_str(&summary).context("JSON")?;
     ensure!(summary["held"] == true && summary["lost"] == 0, "{said}");
+    Ok((summary, said))
+}
+
+/// Always the same schedule, so that a red run can be repeated; `make jepsen` is for new ones.
+#[test]
+fn a_short_run_holds() -> Result<()> {
+    let (summary, said) = run("jepsen", &["--nemeses", "all", "--time", TIME])?;
     let faults = summary["faults"].as_array().context("a list of faults")?;
     let made = faults.iter().filter(|fault| fault["note"].is_null());
     ensure!(made.count() >= 10, "hardly anything was broken:\n{said}");
@@ -61,6 +64,19 @@ fn a_short_run_holds() -> Result<()> {
     }
     for (fault, reason) in summary["skipped"].as_object().context("the skipped faults")? {
         lab::skip(&format!("fault-{fault}"), reason);
+    }
+    eprintln!("{said}");
+    Ok(())
+}
+
+#[test]
+fn a_short_run_with_an_operator_holds() -> Result<()> {
+    let arguments = ["--operator", "all,no-upgrade", "--pace", "200", "--time", "60"];
+    let (summary, said) = run("jepsen-operator", &arguments)?;
+    let findings = summary["findings"].as_array().context("a list of findings")?;
+    for checker in ["operator", "proxies", "subscriber", "standby cluster", "restore"] {
+        let ran = |finding: &Value| finding["checker"] == checker && finding["looked_at"].as_u64() > Some(0);
+        ensure!(findings.iter().any(ran), "{checker} checked nothing:\n{said}");
     }
     eprintln!("{said}");
     Ok(())

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 use crate::condition::wait_until;
 use crate::host::Host;
@@ -16,7 +17,7 @@ pub struct Pgbouncer {
     /// Where clients connect. `pgctl` may open the admin console there.
     pub address: SocketAddr,
     _program: Program,
-    _host: Host,
+    host: Host,
 }
 
 impl Pgbouncer {
@@ -69,7 +70,32 @@ impl Pgbouncer {
         Ok(Pgbouncer {
             address,
             _program: program,
-            _host: host,
+            host,
         })
+    }
+
+    /// The path of its log.
+    pub fn log_path(&self) -> PathBuf {
+        self.host.dir().join("pgbouncer/log")
+    }
+
+    /// The names of the databases that are paused.
+    ///
+    /// # Errors
+    /// The admin console does not respond.
+    #[allow(clippy::disallowed_methods, reason = "an independent client")]
+    pub async fn paused_databases(&self) -> Result<Vec<String>> {
+        let mut config = sql::config(self.address);
+        let (console, connection) = config.user("pgctl").dbname("pgbouncer").connect(NoTls).await?;
+        tokio::spawn(connection);
+        let mut paused = Vec::new();
+        for message in console.simple_query("SHOW DATABASES").await? {
+            if let SimpleQueryMessage::Row(row) = message
+                && row.try_get("paused")? != Some("0")
+            {
+                paused.extend(row.try_get("name")?.map(str::to_owned));
+            }
+        }
+        Ok(paused)
     }
 }

@@ -7,7 +7,9 @@
 pub mod append;
 pub mod bank;
 pub mod bound;
+pub mod copies;
 pub mod one_writer;
+pub mod operator;
 pub mod overload;
 pub mod recovery;
 pub mod register;

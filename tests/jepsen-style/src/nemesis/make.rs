@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Mono, wait_until};
 use nix::sys::signal::Signal;
 use serde::Serialize;
+use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -46,6 +47,10 @@ pub struct Nemesis {
     undos: Vec<Undo>,
     /// Agents that ended although nobody ended them.
     pub ended_by_themselves: Vec<String>,
+    /// Agents that died of a signal other than SIGKILL, or exited with an error that no disk fault explains.
+    pub crashes: Vec<String>,
+    /// Whether the latest step had a disk fault.
+    disk_fault: bool,
     /// What went wrong that no client can see.
     pub complaints: Vec<String>,
 }
@@ -61,6 +66,8 @@ impl Nemesis {
             clocks,
             undos: Vec::new(),
             ended_by_themselves: Vec::new(),
+            crashes: Vec::new(),
+            disk_fault: false,
             complaints: Vec::new(),
         }
     }
@@ -70,6 +77,10 @@ impl Nemesis {
     /// # Errors
     /// The lab itself cannot mend what was broken.
     pub async fn play(&mut self, number: u64, step: &Step) -> Result<Vec<Made>> {
+        self.disk_fault = step
+            .faults
+            .iter()
+            .any(|planned| planned.fault.family() == Family::Disk);
         // Who is meant is asked before anything is broken.
         let mut targets = Vec::new();
         for planned in &step.faults {
@@ -248,7 +259,18 @@ impl Nemesis {
             .map(|node| node.name().to_owned())
             .collect();
         for name in down {
-            self.cluster.node_mut(&name).start().await?;
+            let node = self.cluster.node_mut(&name);
+            if let Some(status) = node.agent().and_then(|agent| agent.ended().ok()?) {
+                let killed = status.signal() == Some(Signal::SIGKILL as i32);
+                let explained = status.success() || killed || (self.disk_fault && status.code().is_some());
+                if !explained {
+                    self.crashes.push(format!(
+                        "the agent of {name} crashed ({status}): {}",
+                        node.log_tail(3)
+                    ));
+                }
+            }
+            node.start().await?;
         }
         Ok(())
     }
@@ -295,6 +317,18 @@ impl Nemesis {
         }
     }
 
+    /// Waits while `condition` holds, and meanwhile restarts agents that exit.
+    ///
+    /// # Errors
+    /// An agent cannot be started.
+    pub async fn wait_while(&mut self, condition: impl Fn() -> bool) -> Result<()> {
+        while condition() {
+            sleep(Duration::from_millis(300)).await;
+            self.restart_what_ended().await?;
+        }
+        Ok(())
+    }
+
     async fn restart_what_ended(&mut self) -> Result<()> {
         let ended: Vec<String> = self
             .cluster
@@ -312,20 +346,6 @@ impl Nemesis {
         Ok(())
     }
 
-    /// What no agent may ever say in its log.
-    pub fn panics(&self) -> Vec<String> {
-        let nodes = self.cluster.nodes().iter();
-        let logs = nodes.map(|node| {
-            let text = std::fs::read(node.log_path()).unwrap_or_default();
-            (node.name(), String::from_utf8_lossy(&text).into_owned())
-        });
-        logs.flat_map(|(name, text)| {
-            let lines = text.lines().filter(|line| line.contains("panicked at"));
-            lines.map(|line| format!("{name}: {line}")).collect::<Vec<_>>()
-        })
-        .collect()
-    }
-
     /// Waits until every node is in sync for the first time.
     ///
     /// # Errors
@@ -334,4 +354,16 @@ impl Nemesis {
         cluster.start().await?;
         cluster.wait_all_in_sync(2 * DEADLINE).await
     }
+}
+
+/// The panics in the logs of a cluster's agents.
+pub fn panics(cluster: &Cluster) -> Vec<String> {
+    let mut panics = Vec::new();
+    for node in cluster.nodes() {
+        let log = std::fs::read(node.log_path()).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let lines = log.lines().filter(|line| line.contains("panicked at"));
+        panics.extend(lines.map(|line| format!("{}: {line}", node.host().name())));
+    }
+    panics
 }

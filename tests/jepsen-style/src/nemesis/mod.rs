@@ -16,5 +16,5 @@ pub use clock::Clocks;
 pub use disk::Disks;
 pub use fault::{Family, Fault, choose};
 pub use machine::Machine;
-pub use make::{Made, Nemesis};
+pub use make::{Made, Nemesis, panics};
 pub use schedule::{Planned, Rest, Step, Whom, schedule};

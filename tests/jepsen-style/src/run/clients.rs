@@ -1,5 +1,6 @@
 //! All clients of a run, and what they remember in the end.
 
+use super::options::DEFAULT_PACE_MS;
 use crate::checker::append::{self, Txn};
 use crate::checker::bank::Read;
 use crate::checker::one_writer::Ack;
@@ -73,7 +74,7 @@ pub fn keys(seconds: u64) -> u64 {
 const RESTLESS: Timing = Timing {
     connect: Duration::from_secs(2),
     statement: Duration::from_secs(2),
-    pace: Duration::from_millis(25),
+    pace: Duration::from_millis(DEFAULT_PACE_MS),
     retry: Duration::from_millis(50),
 };
 
@@ -85,7 +86,7 @@ const LOYAL: Timing = Timing {
 
 impl Clients {
     /// Starts one client of each workload for each route.
-    pub fn start(kinds: &[Kind], routes: &[Route], seconds: u64, mut rng: Rng) -> Clients {
+    pub fn start(kinds: &[Kind], routes: &[Route], seconds: u64, pace: Duration, mut rng: Rng) -> Clients {
         let (stop, stopped) = watch::channel(false);
         let mut clients = Clients {
             stop,
@@ -107,6 +108,7 @@ impl Clients {
                     kind: *kind,
                     name: name.clone(),
                     route: route.clone(),
+                    pace,
                     rng: rng.fork(),
                     stopped: stopped.clone(),
                 };
@@ -133,7 +135,12 @@ impl Clients {
         workload: W,
         home: impl FnOnce(W) -> Home + Send + 'static,
     ) {
-        let timing = if frame.route.is_loyal() { LOYAL } else { RESTLESS };
+        // A pooler's clients wait while it is paused.
+        let waits = frame.route.is_loyal() || matches!(frame.route, Route::Pooler(_));
+        let timing = Timing {
+            pace: frame.pace,
+            ..if waits { LOYAL } else { RESTLESS }
+        };
         let client = Client {
             name: frame.name,
             route: frame.route,
@@ -186,6 +193,7 @@ struct Frame {
     kind: Kind,
     name: String,
     route: Route,
+    pace: Duration,
     rng: Rng,
     stopped: watch::Receiver<bool>,
 }

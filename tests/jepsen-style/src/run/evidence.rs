@@ -1,6 +1,7 @@
 //! What is needed to understand a violation.
 
 use super::{Options, Story, Summary, make_dir};
+use crate::environment::Environment;
 use anyhow::{Context, Result};
 use lab::Cluster;
 use std::fmt::Write as _;
@@ -15,33 +16,21 @@ pub async fn keep(
     options: &Options,
     seed: u64,
     cluster: &Cluster,
+    environment: Option<&Environment>,
     story: &Story,
     summary: &Summary,
 ) -> Result<PathBuf> {
     let folder = options.out.join(seed.to_string());
-    make_dir(&folder)?;
-    for node in cluster.nodes() {
-        copy(
-            &node.log_path(),
-            &folder.join(format!("{}-agent.log", node.name())),
-        )?;
-        if let Ok(data) = node.data_dir() {
-            for entry in fs::read_dir(data.with_extension("log"))
-                .into_iter()
-                .flatten()
-                .flatten()
-            {
-                let name = format!("{}-{}", node.name(), entry.file_name().to_string_lossy());
-                copy(&entry.path(), &folder.join(name))?;
-            }
+    keep_cluster(cluster, &folder).await?;
+    if let Some(environment) = environment {
+        keep_cluster(&environment.standby_cluster, &folder.join("standby-cluster")).await?;
+        for (name, log) in environment.logs() {
+            copy(&log, &folder.join(name))?;
         }
     }
-    for words in ["list", "explain", "history", "events", "status"] {
-        let said = match cluster.pgctl_ok(&[words]).await {
-            Ok(said) => said,
-            Err(why) => format!("{why:#}"),
-        };
-        write(&folder.join(format!("pgctl-{words}.txt")), &said)?;
+    if let Some(log) = &story.operator {
+        let lines: Vec<String> = log.calls.iter().map(ToString::to_string).collect();
+        write(&folder.join("operator.txt"), &(lines.join("\n") + "\n"))?;
     }
     let since = |at: u64| format!("{:.6}", at.saturating_sub(story.run.0) as f64 / 1e9);
     let mut acks = String::from("# sent, acknowledged (s), server, timeline, client\n");
@@ -93,6 +82,35 @@ pub async fn keep(
     }
     summary.write(&folder)?;
     Ok(folder)
+}
+
+/// Copies a cluster's logs and `pgctl` output.
+async fn keep_cluster(cluster: &Cluster, folder: &Path) -> Result<()> {
+    make_dir(folder)?;
+    for node in cluster.nodes() {
+        copy(
+            &node.log_path(),
+            &folder.join(format!("{}-agent.log", node.name())),
+        )?;
+        if let Ok(data) = node.data_dir() {
+            for entry in fs::read_dir(data.with_extension("log"))
+                .into_iter()
+                .flatten()
+                .flatten()
+            {
+                let name = format!("{}-{}", node.name(), entry.file_name().to_string_lossy());
+                copy(&entry.path(), &folder.join(name))?;
+            }
+        }
+    }
+    for words in ["list", "explain", "history", "events", "status"] {
+        let said = match cluster.pgctl_ok(&[words]).await {
+            Ok(said) => said,
+            Err(why) => format!("{why:#}"),
+        };
+        write(&folder.join(format!("pgctl-{words}.txt")), &said)?;
+    }
+    Ok(())
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {

@@ -13,8 +13,10 @@ pub use options::Options;
 pub use report::print;
 pub use summary::Summary;
 
-use crate::checker::{Nanos, Outcome};
-use crate::nemesis::{Clocks, Disks, Fault, Machine, Made, Nemesis, Rest, Step, overload, schedule};
+use crate::checker::{Nanos, Outcome, operator};
+use crate::environment::{self, Announced, Environment, Inspection};
+use crate::nemesis::{Clocks, Disks, Fault, Machine, Made, Nemesis, Rest, Step, overload, panics, schedule};
+use crate::operator::Operator;
 use crate::rng::Rng;
 use crate::workload::{Kind, Last, Live, Route, prepare, read_last};
 use anyhow::{Context, Result, bail, ensure};
@@ -22,6 +24,12 @@ use lab::{Backend, Cluster, DEADLINE, Haproxy, Lab, Mono, wait_until};
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+
+/// Sessions that wait for standbys are left behind by clients that gave up.
+pub(crate) const MAX_CONNECTIONS: &str = "300";
+
+/// How long the nemesis waits for all nodes to be in sync before it suspends the operator.
+const OPERATOR_GRACE: Duration = Duration::from_secs(8);
 
 /// What happened, before it is judged.
 pub struct Story {
@@ -47,6 +55,10 @@ pub struct Story {
     pub epochs: serde_json::Value,
     /// How much each failover may lose in async mode, bytes.
     pub max_lag_bytes: u64,
+    /// The operator's commands, in a run with an operator.
+    pub operator: Option<operator::Log>,
+    /// The final state of the proxies and copies, if there was an operator and the cluster came back.
+    pub inspection: Option<Inspection>,
 }
 
 /// Runs, judges, writes the summary, and keeps the evidence if there is a violation.
@@ -60,13 +72,37 @@ pub async fn run(options: &Options) -> Result<Summary> {
         .unwrap_or_else(|| Rng::new(Mono::now().nanos()).below(1_000_000));
     say(&format!("seed {seed}; repeat with: {}", options.again(seed)));
     let (kinds, mut skipped) = (options.kinds()?, Vec::new());
-    let (mut nemesis, faults) = set_up(options, &mut skipped).await?;
-    let (routes, _haproxy) = routes(&nemesis.cluster, &mut skipped).await?;
+    let actions = options.actions()?;
+    let budget = Duration::from_secs(options.budget);
+    let (mut nemesis, faults, announced) = set_up(options, &mut skipped).await?;
+    let (mut routes, haproxy) = routes(&nemesis.cluster, &mut skipped).await?;
+    let mut environment = None;
+    if let Some(announced) = announced {
+        let proxy = haproxy
+            .as_ref()
+            .with_context(|| format!("--operator requires HAProxy: {skipped:?}"))?;
+        let started = Environment::start(&nemesis.cluster, announced, proxy.read_write).await?;
+        routes.push(Route::Pooler(started.pooler.address));
+        environment = Some(started);
+    }
     let mut rng = Rng::new(seed);
     let schedule_rng = rng.fork();
     let run_from = Mono::now().nanos();
-    let clients = Clients::start(&kinds, &routes, options.time, rng);
+    let clients = Clients::start(
+        &kinds,
+        &routes,
+        options.time,
+        Duration::from_millis(options.pace),
+        rng,
+    );
     first_traffic(&clients).await?;
+    let mut operator = None;
+    if let (Some(environment), Some(actions)) = (&environment, actions) {
+        let setup =
+            environment.operator_setup(&nemesis.cluster, actions, (budget, run_from), &mut skipped)?;
+        // A separate generator keeps a seed's fault schedule the same with and without an operator.
+        operator = Some(Operator::start(setup, Rng::new(!seed)));
+    }
     let (made, overloaded) = if options.overload() {
         let at = Mono::now().nanos();
         let seen = Box::pin(overload::run(&nemesis.cluster, Duration::from_secs(options.time))).await?;
@@ -82,12 +118,25 @@ pub async fn run(options: &Options) -> Result<Summary> {
     } else {
         let steps = schedule(schedule_rng, faults);
         (
-            torment(options, &mut nemesis, &clients.live, steps, run_from).await?,
+            torment(
+                options,
+                &mut nemesis,
+                &clients.live,
+                operator.as_ref(),
+                steps,
+                run_from,
+            )
+            .await?,
             None,
         )
     };
+    let mut operator_log = None;
+    if let Some(operator) = operator {
+        operator.stop();
+        nemesis.wait_while(|| !operator.is_finished()).await?;
+        operator_log = Some(operator.log().await?);
+    }
     let healed = Mono::now().nanos();
-    let budget = Duration::from_secs(options.budget);
     if !nemesis.wait_for_write(&clients.live, budget).await? {
         nemesis
             .complaints
@@ -98,12 +147,26 @@ pub async fn run(options: &Options) -> Result<Summary> {
     sleep(Duration::from_secs(2)).await;
     let history = clients.stop().await?;
     let run_to = Mono::now().nanos();
+    let mut inspection = None;
+    if let (Some(environment), Ok(primary)) = (&environment, &back) {
+        inspection =
+            Some(Box::pin(environment.inspect(&nemesis.cluster, primary, &history.set, budget)).await);
+    }
     let (last, not_back) = match back {
         Ok(primary) => (look(&mut nemesis, &primary).await, None),
         Err(why) => (None, Some(format!("{why:#}"))),
     };
-    let panics = nemesis.panics();
-    nemesis.complaints.extend(panics);
+    nemesis.complaints.extend(panics(&nemesis.cluster));
+    if let Some(Environment { standby_cluster, .. }) = &environment {
+        nemesis.complaints.append(&mut nemesis.crashes);
+        nemesis.complaints.extend(panics(standby_cluster));
+        let exited = standby_cluster
+            .nodes()
+            .iter()
+            .filter(|node| node.agent_pid().is_none());
+        let exited = exited.map(|node| format!("the standby cluster's agent exited: {}", node.log_tail(3)));
+        nemesis.complaints.extend(exited);
+    }
     let story = Story {
         run: (run_from, run_to),
         healed,
@@ -116,19 +179,29 @@ pub async fn run(options: &Options) -> Result<Summary> {
         ended_by_themselves: std::mem::take(&mut nemesis.ended_by_themselves),
         epochs: told(&nemesis.cluster, &["history", "-o", "json"]).await,
         max_lag_bytes: max_lag_bytes(&nemesis.cluster).await,
+        operator: operator_log,
+        inspection,
     };
     let mut findings = verdict::judge(options, &kinds, &story);
     for finding in &findings {
-        // These two checkers judge availability, which a busy machine can affect. All others judge safety.
-        if finding.outcome == Outcome::Violated && !["recovery", "the run itself"].contains(&finding.checker)
-        {
+        // These checkers judge availability, which a busy machine can affect. All others judge safety.
+        let availability = ["recovery", "the run itself", "operator", "proxies"];
+        if finding.outcome == Outcome::Violated && !availability.contains(&finding.checker) {
             lab::forbid_retry(format!("{finding:?}"));
         }
     }
     findings.extend(overloaded.map(|seen| crate::checker::overload::check(&seen, &story.epochs)));
     let mut summary = summary::make(options, seed, &story, findings, began.elapsed());
     if !summary.held || options.keep {
-        let kept = evidence::keep(options, seed, &nemesis.cluster, &story, &summary).await?;
+        let kept = evidence::keep(
+            options,
+            seed,
+            &nemesis.cluster,
+            environment.as_ref(),
+            &story,
+            &summary,
+        )
+        .await?;
         summary.evidence = Some(kept.display().to_string());
     }
     summary.write(&options.out)?;
@@ -141,7 +214,10 @@ pub async fn run(options: &Options) -> Result<Summary> {
 }
 
 /// A cluster in sync with the clients' tables, and the faults that can be made of it. What cannot is added to `skipped`.
-async fn set_up(options: &Options, skipped: &mut Vec<(String, String)>) -> Result<(Nemesis, Vec<Fault>)> {
+async fn set_up(
+    options: &Options,
+    skipped: &mut Vec<(String, String)>,
+) -> Result<(Nemesis, Vec<Fault>, Option<Announced>)> {
     let (data_nodes, witnesses) = options.shape()?;
     let faults = options.faults()?;
     let lab = match Lab::with_hosts() {
@@ -151,14 +227,21 @@ async fn set_up(options: &Options, skipped: &mut Vec<(String, String)>) -> Resul
             Lab::new()?
         }
     };
-    let mut cluster = Cluster::builder(&lab, "jepsen")
+    let mut builder = Cluster::builder(&lab, "jepsen")
+        .postgres(options.bin_dir()?)
         .data_nodes(data_nodes)
         .witnesses(witnesses)
         .timing(&options.profile)
         .sync_mode(&options.mode)
-        // Sessions that wait for standbys are left behind by clients that gave up.
-        .parameter("max_connections", "300")
-        .build()?;
+        .parameter("max_connections", MAX_CONNECTIONS);
+    let with_operator = !options.operator.is_empty();
+    if with_operator {
+        builder = environment::configure(&lab, builder)?;
+    }
+    let mut cluster = builder.build()?;
+    let announced = with_operator
+        .then(|| environment::announce(&mut cluster))
+        .transpose()?;
     // The disk images are in memory, and overload needs a real disk.
     let disks = if options.overload() {
         Disks::default()
@@ -195,7 +278,7 @@ async fn set_up(options: &Options, skipped: &mut Vec<(String, String)>) -> Resul
     let primary = cluster.node(&primary).pg_address()?;
     prepare(primary, clients::keys(options.time), options.local_commits).await?;
     let nemesis = Nemesis::new(cluster, machine, disks, clocks, &options.profile);
-    Ok((nemesis, chosen))
+    Ok((nemesis, chosen, announced))
 }
 
 /// Plays the steps until the time is up, and mends everything.
@@ -203,6 +286,7 @@ async fn torment(
     options: &Options,
     nemesis: &mut Nemesis,
     live: &Live,
+    operator: Option<&Operator>,
     steps: impl Iterator<Item = Step>,
     run_from: Nanos,
 ) -> Result<Vec<Made>> {
@@ -210,6 +294,9 @@ async fn torment(
     let budget = Duration::from_secs(options.budget);
     let end = Instant::now() + Duration::from_secs(options.time);
     for (number, step) in (1..).zip(steps) {
+        nemesis
+            .wait_while(|| operator.is_some_and(Operator::is_overdue))
+            .await?;
         if Instant::now() >= end {
             break;
         }
@@ -231,7 +318,17 @@ async fn torment(
         match step.rest {
             Rest::For(pause) => sleep(pause).await,
             // Not in time is no complaint here: the next fault may come before a standby is back. In the end it is.
-            Rest::InSync => drop(nemesis.wait_in_sync(budget).await),
+            Rest::InSync => match operator {
+                None => drop(nemesis.wait_in_sync(budget).await),
+                // A stream of commands could keep the cluster from ever being in sync.
+                Some(operator) => {
+                    if nemesis.wait_in_sync(OPERATOR_GRACE).await.is_err() {
+                        operator.suspend(true);
+                        drop(nemesis.wait_in_sync(budget).await);
+                        operator.suspend(false);
+                    }
+                }
+            },
         }
     }
     nemesis.mend().await?;

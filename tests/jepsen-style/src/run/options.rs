@@ -1,10 +1,15 @@
 //! What a run is to be.
 
 use crate::nemesis::{Fault, choose, overload};
+use crate::operator::{self, Action};
 use crate::workload::Kind;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
+use lab::binaries;
 use std::path::PathBuf;
+
+/// The default pause between two calls of a client.
+pub const DEFAULT_PACE_MS: u64 = 25;
 
 /// Runs a cluster under faults and checks what its clients saw
 ///
@@ -18,6 +23,7 @@ Examples:
   jepsen --time 600                                  # ten minutes of everything
   jepsen --time 120 --nodes 5 --nemeses partition    # only networks break
   jepsen --nemeses kill-agent,pause-agent --workloads set
+  jepsen --operator --pace 200                       # commands and faults together, few writes
   jepsen --seed 4711                                 # the same schedule again
   jepsen --list                                      # what there is to choose from"
 )]
@@ -37,6 +43,16 @@ pub struct Options {
     /// set, register, append, bank, read-after-write, procedure, or all
     #[arg(long, value_delimiter = ',', default_value = "all")]
     pub workloads: Vec<String>,
+    /// Add a repository, PgBouncer, a subscriber and a standby cluster, and issue commands during the faults: all, or
+    /// actions separated by commas; no-ACTION excludes one
+    #[arg(long, value_name = "ACTIONS", value_delimiter = ',', num_args = 0..=1, default_missing_value = "all")]
+    pub operator: Vec<String>,
+    /// Pause between two calls of a client, in milliseconds
+    #[arg(long, default_value_t = DEFAULT_PACE_MS, value_parser = clap::value_parser!(u64).range(1..=500))]
+    pub pace: u64,
+    /// PostgreSQL major version, one of those in PGCTL_TEST_PG_BINDIRS; the newest by default
+    #[arg(long, value_name = "VERSION")]
+    pub postgres: Option<u32>,
     /// The lease's terms: lan-fast, default or wan
     #[arg(long, default_value = "default", value_parser = ["lan-fast", "default", "wan"])]
     pub profile: String,
@@ -59,7 +75,7 @@ pub struct Options {
     /// that were built with `--features sabotage`; agent/core/src/sabotage.rs lists the rules
     #[arg(long)]
     pub sabotage: Option<String>,
-    /// Print the faults and workloads, and do nothing
+    /// Print the faults, workloads and actions, and do nothing
     #[arg(long)]
     pub list: bool,
 }
@@ -121,12 +137,51 @@ impl Options {
         Ok(kinds)
     }
 
+    /// The operator's actions, or `None` in a run without an operator.
+    ///
+    /// # Errors
+    /// An action is unknown, or other options prevent the final checks.
+    pub fn actions(&self) -> Result<Option<Vec<Action>>> {
+        if self.operator.is_empty() {
+            return Ok(None);
+        }
+        ensure!(!self.overload(), "cannot combine --operator with overload");
+        ensure!(self.mode != "async", "--operator requires a synchronous mode");
+        ensure!(
+            self.kinds()?.contains(&Kind::Set),
+            "--operator requires the set workload"
+        );
+        operator::choose(&self.operator)
+            .map(Some)
+            .or_else(|why| bail!("--operator: {why}"))
+    }
+
+    /// The directory of the PostgreSQL binaries.
+    ///
+    /// # Errors
+    /// The version is not installed.
+    pub fn bin_dir(&self) -> Result<PathBuf> {
+        let Some(version) = self.postgres else {
+            return binaries::newest_postgres();
+        };
+        let mut installed = binaries::postgres_bin_dirs()?.into_iter();
+        let found = installed.find(|dir| binaries::major_version(dir) == version);
+        found.with_context(|| format!("could not find PostgreSQL {version}; add it to PGCTL_TEST_PG_BINDIRS"))
+    }
+
     /// The command line that makes the same schedule again.
     pub fn again(&self, seed: u64) -> String {
-        let more = match (&self.sabotage, self.local_commits) {
-            (Some(rules), _) => format!(" JEPSEN_ARGS=\"--sabotage {rules}\""),
-            (None, true) => " JEPSEN_ARGS=--local-commits".to_owned(),
-            (None, false) => String::new(),
+        let arguments = [
+            (!self.operator.is_empty()).then(|| format!("--operator {}", self.operator.join(","))),
+            (self.pace != DEFAULT_PACE_MS).then(|| format!("--pace {}", self.pace)),
+            self.postgres.map(|version| format!("--postgres {version}")),
+            self.sabotage.as_ref().map(|rules| format!("--sabotage {rules}")),
+            self.local_commits.then(|| "--local-commits".to_owned()),
+        ];
+        let arguments: Vec<String> = arguments.into_iter().flatten().collect();
+        let more = match arguments.is_empty() {
+            true => String::new(),
+            false => format!(" JEPSEN_ARGS=\"{}\"", arguments.join(" ")),
         };
         format!(
             "make jepsen TIME={} NODES={} SEED={seed} NEMESES={} WORKLOAD={} PROFILE={} MODE={}{more}",
@@ -164,6 +219,20 @@ mod tests {
         assert!(parsed(&["--nemeses", "meteor"]).faults().is_err());
         assert!(parsed(&["--nemeses", "overload,kill"]).faults().is_err());
         assert!(parsed(&["--workloads", "set,game"]).kinds().is_err());
+    }
+
+    #[test]
+    fn the_operator_is_optional_and_needs_durable_rows() {
+        assert_eq!(parsed(&[]).actions().expect("valid"), None);
+        let options = parsed(&["--operator", "--pace", "200"]);
+        assert_eq!(options.actions().expect("valid").as_deref(), Some(Action::ALL));
+        assert!(
+            options
+                .again(1)
+                .ends_with("JEPSEN_ARGS=\"--operator all --pace 200\"")
+        );
+        assert!(parsed(&["--operator", "--mode", "async"]).actions().is_err());
+        assert!(parsed(&["--operator", "--workloads", "bank"]).actions().is_err());
     }
 
     #[test]

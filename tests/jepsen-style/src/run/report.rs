@@ -38,6 +38,9 @@ pub fn print(summary: &Summary) {
         made.clone().count(),
         summary.faults.len() - made.count()
     );
+    for (kind, ends) in &summary.commands {
+        println!("command    {kind:18} {}", format!("{ends:?}").to_lowercase());
+    }
     println!("epochs     {:?}", summary.epochs);
     println!(
         "calls      {} acknowledged {:?}, {} of unknown end, {} lost",

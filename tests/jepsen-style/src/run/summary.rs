@@ -2,7 +2,7 @@
 
 use super::{Options, Story, make_dir};
 use crate::checker::recovery::longest_gap;
-use crate::checker::{Finding, Nanos, Outcome, one_writer};
+use crate::checker::{Finding, Nanos, Outcome, one_writer, operator};
 use anyhow::{Context, Result};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -26,6 +26,8 @@ pub struct Summary {
     /// What this machine cannot do, and why.
     pub skipped: BTreeMap<String, String>,
     pub faults: Vec<FaultSummary>,
+    /// The operator's main commands, by kind and outcome.
+    pub commands: operator::Counts,
     /// Acknowledged writes and confirmed reads, of each workload and together.
     pub acked: u64,
     pub acked_of: BTreeMap<&'static str, u64>,
@@ -142,6 +144,11 @@ pub fn make(options: &Options, seed: u64, story: &Story, findings: Vec<Finding>,
         workloads: options.workloads.clone(),
         skipped: story.skipped.iter().cloned().collect(),
         faults: faults.collect(),
+        commands: story
+            .operator
+            .as_ref()
+            .map(operator::Log::counts)
+            .unwrap_or_default(),
         acked: acked.len() as u64,
         acked_of: story.history.acked_of.clone(),
         unknown: story.history.unknown(),

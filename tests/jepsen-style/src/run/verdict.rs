@@ -2,7 +2,9 @@
 
 use super::{Options, Story};
 use crate::checker::recovery::Calm;
-use crate::checker::{Finding, Nanos, append, bank, bound, one_writer, recovery, register, set, stale};
+use crate::checker::{
+    Finding, Nanos, append, bank, bound, copies, one_writer, operator, recovery, register, set, stale,
+};
 use crate::nemesis::Made;
 use crate::workload::{ACCOUNTS, Kind, Last, TOTAL};
 
@@ -23,6 +25,20 @@ pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
         options.budget * 1_000_000_000,
     ));
     findings.push(the_run_itself(options, kinds, story));
+    findings.extend(story.operator.as_ref().map(operator::check));
+    if let Some(inspection) = &story.inspection {
+        let mut proxies = Finding::new("proxies", 2);
+        for error in &inspection.proxy_errors {
+            proxies.violated(error.clone());
+        }
+        findings.push(proxies);
+        findings.extend(
+            inspection
+                .copies
+                .iter()
+                .map(|copy| copies::check(&history.set, copy)),
+        );
+    }
     let Some(last) = &story.last else {
         return findings;
     };

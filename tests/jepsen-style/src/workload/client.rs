@@ -54,6 +54,11 @@ pub struct Write {
 pub trait Workload: Send {
     /// Makes one call and remembers what is to be checked of it.
     fn call(&mut self, link: &Link, rng: &mut Rng, timing: &Timing) -> impl Future<Output = Attempt> + Send;
+
+    /// The server that acknowledged the last call, if the call asked. Otherwise it is the connection's first server.
+    fn server(&self) -> Option<&str> {
+        None
+    }
 }
 
 /// What all clients of a run have seen up to now, for whoever waits for it.
@@ -161,7 +166,7 @@ impl<W: Workload> Client<W> {
         seen.acks.push(Ack {
             sent: write.sent,
             acked: write.acked,
-            server: link.server.clone(),
+            server: self.workload.server().unwrap_or(&link.server).to_owned(),
             timeline: write.timeline,
             database: link.database.clone(),
             client: self.name.clone(),

@@ -20,6 +20,8 @@ pub enum Route {
     AnyOf(Vec<SocketAddr>),
     /// HAProxy.
     Proxy(SocketAddr),
+    /// PgBouncer in transaction mode: the server can change while the connection stays open.
+    Pooler(SocketAddr),
 }
 
 impl Route {
@@ -29,6 +31,7 @@ impl Route {
             Route::Direct { name, .. } => name,
             Route::AnyOf(_) => "hosts",
             Route::Proxy(_) => "proxy",
+            Route::Pooler(_) => "pooler",
         }
     }
 
@@ -51,7 +54,9 @@ impl Route {
     /// No server answers within `patience` (each), or none of several takes writes.
     pub async fn connect(&self, patience: Duration) -> Result<Link> {
         let target = match self {
-            Route::Direct { server, .. } | Route::Proxy(server) => Target::One(*server),
+            Route::Direct { server, .. } | Route::Proxy(server) | Route::Pooler(server) => {
+                Target::One(*server)
+            }
             Route::AnyOf(servers) => Target::Hosts(servers.clone()),
         };
         Link::open(&target, patience).await
@@ -91,9 +96,8 @@ pub struct Link {
 impl Link {
     async fn open(target: &Target, patience: Duration) -> Result<Link> {
         let client = Connection::open(target, "jepsen", patience).await?;
-        let about = "SELECT host(inet_server_addr()) || ':' || inet_server_port(), system_identifier \
-                     FROM pg_control_system()";
-        let mut rows = timeout(patience, client.query(about))
+        let about = format!("SELECT {SERVER}, system_identifier FROM pg_control_system()");
+        let mut rows = timeout(patience, client.query(&about))
             .await
             .context("the first query timed out")??;
         let Some([Some(server), Some(database)]) = rows
@@ -162,6 +166,9 @@ pub fn text(rows: &Rows, field: usize) -> Option<&str> {
 
 /// What a query adds to its row so that its client knows the timeline that it wrote.
 pub const TIMELINE: &str = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)";
+
+/// An expression for the server's own address.
+pub const SERVER: &str = "host(inet_server_addr()) || ':' || inet_server_port()";
 
 /// Reads [`TIMELINE`].
 pub fn timeline(text: Option<&str>) -> Option<u32> {

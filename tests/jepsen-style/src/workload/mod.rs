@@ -22,7 +22,7 @@ pub use procedure::Procedure;
 pub use read_after_write::ReadAfterWrite;
 pub use register::Register;
 pub use set::Set;
-pub use tables::{Last, prepare, read_last};
+pub use tables::{Last, prepare, read_last, read_set};
 
 /// Which workload.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -56,6 +56,8 @@ impl Kind {
     /// whoever looks at standbys writes where all others write.
     pub fn takes(self, route: &Route) -> bool {
         match self {
+            // Only this workload asks which server ran each statement.
+            _ if matches!(route, Route::Pooler(_)) => self == Kind::Set,
             Kind::Procedure => route.is_loyal(),
             Kind::ReadAfterWrite => !route.is_loyal(),
             _ => true,

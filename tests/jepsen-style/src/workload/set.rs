@@ -1,7 +1,7 @@
 //! Inserts of rows that are all different.
 
 use super::client::{Attempt, Timing, Workload, now};
-use super::link::{Link, TIMELINE, text, timeline};
+use super::link::{Link, SERVER, TIMELINE, text, timeline};
 use crate::checker::set::History;
 use crate::rng::Rng;
 
@@ -10,6 +10,7 @@ use crate::rng::Rng;
 pub struct Set {
     number: u32,
     seq: u64,
+    server: Option<String>,
     /// What became of them.
     pub history: History,
 }
@@ -20,23 +21,29 @@ impl Set {
         Set {
             number,
             seq: 0,
+            server: None,
             history: History::default(),
         }
     }
 }
 
 impl Workload for Set {
+    fn server(&self) -> Option<&str> {
+        self.server.as_deref()
+    }
+
     async fn call(&mut self, link: &Link, _: &mut Rng, timing: &Timing) -> Attempt {
         self.seq += 1;
         let element = (self.number, self.seq);
         let insert = format!(
-            "INSERT INTO jepsen_set VALUES ({}, {}) RETURNING {TIMELINE}",
+            "INSERT INTO jepsen_set VALUES ({}, {}) RETURNING {TIMELINE}, {SERVER}",
             self.number, self.seq
         );
         let sent = now();
         match link.run(&insert, timing.statement).await {
             Ok(rows) => {
                 self.history.acked.insert(element);
+                self.server = text(&rows, 1).map(str::to_owned);
                 match timeline(text(&rows, 0)) {
                     Some(timeline) => Attempt::Acked { sent, timeline },
                     None => Attempt::Broken("an insert without a timeline".to_owned()),

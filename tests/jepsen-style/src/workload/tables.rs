@@ -61,16 +61,10 @@ pub async fn prepare(primary: SocketAddr, keys: u64, local_commits: bool) -> Res
 /// # Errors
 /// A table cannot be read, or holds what it cannot hold.
 pub async fn read_last(primary: SocketAddr) -> Result<Last> {
-    let mut last = Last::default();
-    for row in run(
-        primary,
-        "SELECT client, seq, count(*) FROM jepsen_set GROUP BY 1, 2",
-    )
-    .await?
-    {
-        let [client, seq, times] = numbers(&row)?;
-        last.set.insert((client as u32, seq), times);
-    }
+    let mut last = Last {
+        set: read_set(primary).await?,
+        ..Last::default()
+    };
     for row in run(primary, "SELECT k, v FROM jepsen_register WHERE v <> 0").await? {
         let [key, value] = numbers(&row)?;
         last.registers.insert(key as u32, value);
@@ -88,6 +82,24 @@ pub async fn read_last(primary: SocketAddr) -> Result<Last> {
     let text = rows.first().and_then(|row| row.first()?.as_deref());
     last.balances = balances(text.unwrap_or_default());
     Ok(last)
+}
+
+/// Reads each element of the set with its number of occurrences.
+///
+/// # Errors
+/// The table cannot be read.
+pub async fn read_set(server: SocketAddr) -> Result<BTreeMap<Element, u64>> {
+    let mut set = BTreeMap::new();
+    for row in run(
+        server,
+        "SELECT client, seq, count(*) FROM jepsen_set GROUP BY 1, 2",
+    )
+    .await?
+    {
+        let [client, seq, times] = numbers(&row)?;
+        set.insert((client as u32, seq), times);
+    }
+    Ok(set)
 }
 
 async fn run(server: SocketAddr, statements: &str) -> Result<Rows> {

@@ -1,0 +1,156 @@
+//! The final state of the systems around the cluster.
+
+use super::{Environment, SLOT};
+use crate::checker::copies::Copy;
+use crate::checker::set::{self, Element, History};
+use crate::workload::{Route, read_set};
+use anyhow::{Context, Result, anyhow, ensure};
+use lab::{Cluster, sql, wait_until};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The input of the final checks.
+#[derive(Debug)]
+pub struct Inspection {
+    pub copies: Vec<Copy>,
+    /// Proxies that do not work after the run.
+    pub proxy_errors: Vec<String>,
+}
+
+impl Environment {
+    /// Gives each system `limit` to catch up after the clients have stopped, and reads its rows.
+    pub async fn inspect(
+        &self,
+        cluster: &Cluster,
+        primary: &str,
+        history: &History,
+        limit: Duration,
+    ) -> Inspection {
+        let standby = self.standby_cluster.node("n1");
+        let (haproxy, pgbouncer, paused, subscribed, replicated, restored) = tokio::join!(
+            write_through("HAProxy", self.proxy, limit),
+            write_through("PgBouncer", self.pooler.address, limit),
+            wait_until("no PgBouncer database is paused", limit, || async {
+                let paused = self.pooler.paused_databases().await?;
+                ensure!(paused.is_empty(), "paused: {paused:?}");
+                Ok(())
+            }),
+            caught_up(self.subscriber.address, history, limit),
+            async { caught_up(standby.pg_address()?, history, limit).await },
+            Box::pin(self.restore(cluster, primary, limit)),
+        );
+        let slot = format!("SELECT s::text FROM pg_replication_slots s WHERE slot_name = '{SLOT}'");
+        let slot = cluster
+            .node(primary)
+            .sql(&slot)
+            .await
+            .map_err(|error| error.to_string());
+        let copy = |name, rows: Result<_>, diagnosis| Copy {
+            name,
+            rows: rows.map_err(|error| format!("{error:#}")),
+            diagnosis,
+        };
+        let errors = [haproxy, pgbouncer, paused].into_iter().filter_map(Result::err);
+        Inspection {
+            proxy_errors: errors.map(|error| format!("{error:#}")).collect(),
+            copies: vec![
+                copy(
+                    "subscriber",
+                    subscribed,
+                    format!("slot on {primary}: {slot:?}; log: {}", self.subscriber.log_tail()),
+                ),
+                copy(
+                    "standby cluster",
+                    replicated,
+                    format!("log: {}", standby.log_tail(6)),
+                ),
+                copy("restore", restored, format!("log: {}", self.restored.log_tail())),
+            ],
+        }
+    }
+
+    /// Archives the current WAL segment and restores to the end of the archive. It takes no new backup, so the restore
+    /// depends on the WAL that was archived under faults.
+    async fn restore(
+        &self,
+        cluster: &Cluster,
+        primary: &str,
+        limit: Duration,
+    ) -> Result<BTreeMap<Element, u64>> {
+        let switch = "SELECT pg_walfile_name(pg_switch_wal() - 1)";
+        let segment = sql::value(cluster.node(primary).pg_address()?, switch).await?;
+        wait_until(&format!("segment {segment} is archived"), limit, || async {
+            let output = cluster
+                .pgctl(&["wal", "holes", "-o", "json", "--config", &self.config])
+                .await?;
+            let archive: Value =
+                serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+            let mut timelines = archive["timelines"].as_array().into_iter().flatten();
+            ensure!(
+                timelines.any(|it| it["last"].as_str() >= Some(&segment)),
+                "{archive}"
+            );
+            Ok(())
+        })
+        .await?;
+        let restore = [
+            "restore",
+            "--config",
+            &self.config,
+            "--into",
+            &self.restored.data_dir(),
+        ];
+        timeout(limit, cluster.pgctl_ok(&restore))
+            .await
+            .context("pgctl restore timed out")??;
+        self.restored.start(&[]).await?;
+        let address = self.restored.address;
+        wait_until(
+            "the restored server has completed recovery",
+            2 * limit,
+            || async {
+                ensure!(
+                    sql::value(address, "SELECT pg_is_in_recovery()").await? == "f",
+                    "it is in recovery"
+                );
+                Ok(())
+            },
+        )
+        .await?;
+        read_set(address).await
+    }
+}
+
+async fn write_through(name: &str, proxy: SocketAddr, limit: Duration) -> Result<()> {
+    let patience = Duration::from_secs(5);
+    wait_until(
+        &format!("a write through {name} is acknowledged"),
+        limit,
+        || async {
+            let link = Route::Proxy(proxy).connect(patience).await?;
+            let inserted = link
+                .run("INSERT INTO jepsen_probe DEFAULT VALUES", patience)
+                .await;
+            inserted.map(drop).map_err(|failed| anyhow!("{}", failed.why()))
+        },
+    )
+    .await
+}
+
+/// The server's rows as soon as no acknowledged one is missing, or else after `limit`.
+async fn caught_up(server: SocketAddr, history: &History, limit: Duration) -> Result<BTreeMap<Element, u64>> {
+    let end = Instant::now() + limit;
+    loop {
+        let rows = read_set(server).await;
+        let complete = rows
+            .as_ref()
+            .is_ok_and(|rows| set::lost(history, rows).next().is_none());
+        if complete || Instant::now() >= end {
+            return rows;
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+}

@@ -1,0 +1,234 @@
+//! The systems around the cluster in a run with an operator: a repository, PgBouncer, a logical subscriber and a
+//! standby cluster. Faults reach them only through the cluster.
+
+mod inspection;
+mod server;
+
+pub use inspection::Inspection;
+
+use crate::checker::Nanos;
+use crate::operator::{Action, Pgctl, Setup};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, ClusterBuilder, DEADLINE, Host, Lab, Pgbouncer, binaries, sql, wait_until};
+use server::Server;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The table that rollouts change. It is not published.
+pub const ROLLOUT_TABLE: &str = "jepsen_orders";
+
+/// The highest `max_locks_per_transaction` that the operator sets. A standby cluster needs at least its source's value.
+pub const MAX_LOCKS: u64 = 96;
+
+const SLOT: &str = "jepsen";
+
+/// Adds the repository and the settings that the other systems need.
+///
+/// # Errors
+/// The repository's directory cannot be created.
+pub fn configure(lab: &Lab, builder: ClusterBuilder) -> Result<ClusterBuilder> {
+    let repository = lab.dir().join("repository");
+    fs::create_dir(&repository).context("could not create the repository")?;
+    Ok(builder
+        .repository(&repository)
+        .rollout_role("app")
+        .parameter("wal_level", "logical")
+        .parameter("shared_buffers", "16MB"))
+}
+
+/// The pooler's host. The agents need its address before they start.
+pub struct Announced {
+    host: Host,
+    port: u16,
+}
+
+/// Configures the pooler and the standby cluster's access on nodes that have not started yet.
+///
+/// # Errors
+/// The pooler's host cannot be created.
+pub fn announce(cluster: &mut Cluster) -> Result<Announced> {
+    let (host, port) = (cluster.lab().host("pooler")?, cluster.lab().port_for(6432)?);
+    let poolers = format!("pgbouncer = [\"host={} port={port} user=pgctl\"]", host.ip());
+    for name in cluster.names() {
+        let config = &mut cluster.node_mut(&name).config;
+        config.poolers = poolers.parse()?;
+        if let Some(postgres) = &mut config.postgres {
+            postgres
+                .hba
+                .push("host replication site all scram-sha-256".to_owned());
+        }
+    }
+    Ok(Announced { host, port })
+}
+
+/// The running systems.
+pub struct Environment {
+    pub standby_cluster: Cluster,
+    pub pooler: Pgbouncer,
+    proxy: SocketAddr,
+    subscriber: Server,
+    /// The host for the final restore.
+    restored: Server,
+    bin_dir: PathBuf,
+    /// A copy of a `node.toml`, which names the repository. The original is rewritten at each start of its node.
+    config: String,
+}
+
+impl Environment {
+    /// Starts everything around a cluster that has the workloads' tables, and takes the first backup.
+    ///
+    /// # Errors
+    /// A program is not installed, or does not become ready.
+    pub async fn start(cluster: &Cluster, announced: Announced, proxy: SocketAddr) -> Result<Environment> {
+        let lab = cluster.lab();
+        let postgres = cluster.node("n1").config.postgres.as_ref();
+        let bin_dir = postgres.context("n1 is a data node")?.bin_dir.clone();
+        let primary = cluster.wait_for_primary(DEADLINE).await?;
+        cluster.node(&primary).sql(&schema()).await?;
+        let config = lab.dir().join("repository.toml").display().to_string();
+        fs::copy(cluster.config_of("n1"), &config).context("could not copy node.toml")?;
+        let generated = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
+        let environment = Environment {
+            standby_cluster: start_standby_cluster(cluster, &bin_dir).await?,
+            subscriber: start_subscriber(cluster, &bin_dir).await?,
+            pooler: Pgbouncer::start(lab, announced.host, announced.port, proxy, &generated).await?,
+            restored: Server::new(lab, "restored", &bin_dir).await?,
+            proxy,
+            bin_dir,
+            config,
+        };
+        // Each standby restarts to get its copy of the slot.
+        let copies = format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = '{SLOT}'");
+        for server in cluster.pg_addresses() {
+            wait_until("every node has the slot", DEADLINE, || {
+                sql::value(server, &copies)
+            })
+            .await?;
+        }
+        cluster.wait_all_in_sync(DEADLINE).await?;
+        cluster.pgctl_ok(&["backup", "create"]).await?;
+        let standby = environment.standby_cluster.node("n1");
+        wait_until("the standby cluster is ready", DEADLINE, || {
+            standby.sql("TABLE jepsen_probe")
+        })
+        .await
+        .with_context(|| standby.log_tail(15))?;
+        Ok(environment)
+    }
+
+    /// The operator's view of the environment. Actions that are impossible here are moved to `skipped`.
+    ///
+    /// # Errors
+    /// No action is left.
+    pub fn operator_setup(
+        &self,
+        cluster: &Cluster,
+        mut actions: Vec<Action>,
+        (budget, run_from): (Duration, Nanos),
+        skipped: &mut Vec<(String, String)>,
+    ) -> Result<Setup> {
+        let newest = binaries::newest_postgres()?;
+        // On a shared loopback interface, the ports of the new cluster are taken.
+        let possible = binaries::major_version(&newest) > binaries::major_version(&self.bin_dir)
+            && cluster.lab().has_network();
+        if !possible && actions.contains(&Action::Upgrade) {
+            actions.retain(|action| *action != Action::Upgrade);
+            let reason = "needs root, and --postgres with a version below the newest";
+            skipped.push((Action::Upgrade.name().to_owned(), reason.to_owned()));
+        }
+        ensure!(!actions.is_empty(), "no action is possible: {skipped:?}");
+        let nodes = cluster
+            .data_nodes()
+            .map(|node| (node.name().to_owned(), node.http_address()));
+        Ok(Setup {
+            actions,
+            cluster: Pgctl::of(cluster)?,
+            standby_cluster: Pgctl::of(&self.standby_cluster)?,
+            nodes: nodes.collect(),
+            clock: self.subscriber.address,
+            config: self.config.clone(),
+            scripts: cluster.lab().dir().to_owned(),
+            newer_postgres: possible.then_some(newest),
+            budget,
+            run_from,
+        })
+    }
+
+    /// The logs of the programs without an agent, with their names in the evidence.
+    pub fn logs(&self) -> [(&'static str, PathBuf); 3] {
+        [
+            ("subscriber.log", self.subscriber.log_path()),
+            ("restored.log", self.restored.log_path()),
+            ("pgbouncer.log", self.pooler.log_path()),
+        ]
+    }
+}
+
+fn schema() -> String {
+    format!(
+        "CREATE ROLE site REPLICATION LOGIN PASSWORD 'secret';
+         GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
+             pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) TO site;
+         CREATE ROLE app LOGIN;
+         GRANT CREATE ON SCHEMA public TO app;
+         CREATE TABLE {ROLLOUT_TABLE} (id int PRIMARY KEY, amount int NOT NULL);
+         INSERT INTO {ROLLOUT_TABLE} SELECT n, n FROM generate_series(1, 1000) n;
+         ALTER TABLE {ROLLOUT_TABLE} OWNER TO app;
+         ANALYZE {ROLLOUT_TABLE};
+         CREATE TABLE jepsen_probe (id bigserial PRIMARY KEY);
+         CREATE PUBLICATION jepsen FOR TABLE jepsen_set WITH (publish = 'insert');"
+    )
+}
+
+/// The `host` and `port` options for all data nodes.
+fn hosts(cluster: &Cluster) -> String {
+    let servers = cluster.pg_addresses();
+    let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");
+    format!(
+        "host={} port={}",
+        list(|it| it.ip().to_string()),
+        list(|it| it.port().to_string())
+    )
+}
+
+async fn start_standby_cluster(source: &Cluster, bin_dir: &Path) -> Result<Cluster> {
+    let mut cluster = Cluster::builder(source.lab(), "site")
+        .data_nodes(1)
+        .postgres(bin_dir)
+        .timing("wan")
+        .parameter("shared_buffers", "16MB")
+        .parameter("max_connections", crate::run::MAX_CONNECTIONS)
+        .parameter("max_locks_per_transaction", &MAX_LOCKS.to_string())
+        .build()?;
+    cluster.node_mut("n1").config.cluster.follows = format!("{} user=site password=secret", hosts(source));
+    cluster.start().await?;
+    Ok(cluster)
+}
+
+async fn start_subscriber(cluster: &Cluster, bin_dir: &Path) -> Result<Server> {
+    let server = Server::new(cluster.lab(), "subscriber", bin_dir).await?;
+    server.initdb()?;
+    // With the default timeouts, the subscriber would miss most of a run's failovers.
+    let settings = [
+        "shared_buffers=16MB",
+        "fsync=off",
+        "timezone=UTC",
+        "wal_receiver_timeout=5s",
+        "wal_retrieve_retry_interval=1s",
+    ];
+    server.start(&settings).await?;
+    sql::query(
+        server.address,
+        "CREATE TABLE jepsen_set (client int NOT NULL, seq bigint NOT NULL)",
+    )
+    .await?;
+    let subscribe = format!(
+        "CREATE SUBSCRIPTION {SLOT} CONNECTION '{} user=postgres dbname=postgres connect_timeout=2 \
+         target_session_attrs=read-write' PUBLICATION jepsen WITH (copy_data = false)",
+        hosts(cluster)
+    );
+    sql::query(server.address, &subscribe).await?;
+    Ok(server)
+}

@@ -1,0 +1,346 @@
+//! The commands of each action. An action undoes its command whatever the outcome was, because it may be unknown.
+
+use super::Action;
+use super::progress::{absent_from_status, procedures, restore_phase, rollout_phase, upgrade_phase};
+use super::session::Session;
+use crate::checker::operator::Purpose;
+use crate::environment::{MAX_LOCKS, ROLLOUT_TABLE};
+use crate::rng::Rng;
+use anyhow::{bail, ensure};
+use lab::{binaries, http, sql};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Performs one action to its end.
+pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
+    let setup = session.setup();
+    let node = &setup.nodes[rng.below(setup.nodes.len() as u64) as usize].0;
+    let standby = &standby(session, &mut rng).await;
+    // The time between a command and the command that undoes it.
+    let hold = Duration::from_millis(rng.between(500, 8_000));
+    let rng = &mut rng;
+    match action {
+        Action::Switchover => drop(session.run(&["switchover", "--yes", "--to", standby]).await),
+        Action::SwitchoverAt => switchover_at(session, standby, rng).await,
+        Action::SwitchoverCancel => switchover_cancel(session, standby, rng).await,
+        Action::Failover => failover(session, rng).await,
+        Action::Restart => restart(session, node, rng).await,
+        Action::RestartInPlace => drop(session.run(&["restart", "--yes", "--in-place"]).await),
+        Action::Reinit => {
+            let delete = optional("--delete-old-data", rng);
+            session
+                .run(&[&["reinit", standby, "--yes"], &delete[..]].concat())
+                .await;
+        }
+        Action::Pause => temporarily(session, &["pause", "--reason", "operator"], hold, &["resume"]).await,
+        Action::Maintenance => {
+            let [on, off] = ["on", "off"].map(|switch| ["member", "maintenance", node, switch]);
+            temporarily(session, &on, hold, &off).await;
+        }
+        Action::Fence => {
+            temporarily(session, &["fence", standby, "--yes"], hold, &["unfence", standby]).await
+        }
+        Action::Tag => {
+            let tags = [
+                ("nofailover", "true"),
+                ("failover_priority", "0"),
+                ("failover_priority", "5"),
+                ("nosync", "true"),
+                ("noloadbalance", "true"),
+                ("delay", "1h"),
+                ("replicatefrom", standby),
+            ];
+            let (name, value) = tags[rng.below(tags.len() as u64) as usize];
+            let set = ["member", "tag", node, &format!("{name}={value}")];
+            temporarily(session, &set, hold, &["member", "tag", node, "--unset", name]).await;
+        }
+        Action::Config => {
+            let setting = format!("postgres.work_mem={}MB", rng.between(2, 8));
+            session.run(&["config", "set", &setting]).await;
+            session.support(&["reload"]).await;
+        }
+        Action::ConfigRestart => {
+            // This parameter must not be lower on a standby than on its primary, so the restart order matters.
+            let setting = format!(
+                "postgres.max_locks_per_transaction={}",
+                rng.between(64, MAX_LOCKS)
+            );
+            session.support(&["config", "set", &setting]).await;
+            session.run(&["restart", "--yes", "--pending"]).await;
+        }
+        Action::Passwords => drop(session.run(&["access", "passwords"]).await),
+        Action::Backup => {
+            let variants: [&[&str]; 4] = [&[], &["--node", node], &["--incremental"], &["--order"]];
+            let variant = variants[rng.below(4) as usize];
+            session.run(&[&["backup", "create"], variant].concat()).await;
+        }
+        Action::Verify => drop(
+            session
+                .run(&["backup", "verify", "--config", &setup.config])
+                .await,
+        ),
+        Action::Expire => {
+            let expire = [
+                "backup",
+                "expire",
+                "--last",
+                "2",
+                "--grace",
+                "0s",
+                "--config",
+                &setup.config,
+            ];
+            session.run(&expire).await;
+        }
+        Action::Rollout => rollout(session, rng).await,
+        Action::Restore => restore(session, node, rng).await,
+        Action::Upgrade => upgrade(session, rng).await,
+        Action::SiteStatus => on_standby_cluster(session, &["site", "status"]).await,
+        Action::SiteReinit => {
+            on_standby_cluster(session, &["reinit", "n1", "--yes", "--delete-old-data"]).await
+        }
+        Action::Procedure => procedure(session, hold / 2, rng).await,
+    }
+}
+
+async fn temporarily(session: &Session, command: &[&str], hold: Duration, undo: &[&str]) {
+    session.run(command).await;
+    sleep(hold).await;
+    session.undo(undo).await;
+}
+
+async fn on_standby_cluster(session: &Session, words: &[&str]) {
+    session
+        .call(&session.setup().standby_cluster, Purpose::Main, words, None)
+        .await;
+}
+
+fn optional(option: &'static str, rng: &mut Rng) -> Vec<&'static str> {
+    if rng.chance(50) { vec![option] } else { Vec::new() }
+}
+
+/// The nodes that do not report that they are the primary.
+async fn standbys(session: &Session) -> Vec<&str> {
+    let mut standbys = Vec::new();
+    for (name, address) in &session.setup().nodes {
+        let response = http::get(*address, "/primary", Duration::from_millis(500)).await;
+        if !response.is_ok_and(|response| response.status == 200) {
+            standbys.push(name.as_str());
+        }
+    }
+    standbys
+}
+
+async fn standby(session: &Session, rng: &mut Rng) -> String {
+    let standbys = standbys(session).await;
+    let chosen = standbys.get(rng.below(standbys.len() as u64) as usize);
+    chosen.map_or_else(|| session.setup().nodes[0].0.clone(), |name| (*name).to_owned())
+}
+
+/// The time `seconds` from now, in a format that `pgctl` accepts.
+async fn time_in(session: &Session, seconds: i64) -> Option<String> {
+    let query = format!("SELECT (now() + interval '{seconds} s')::timestamptz(3)");
+    sql::value(session.setup().clock, &query).await.ok()
+}
+
+/// Gives a scheduled procedure time to run, and otherwise cancels it: it would wait for up to ten minutes.
+async fn await_or_cancel(session: &Session, field: &str, cancel: &[&str]) {
+    sleep(Duration::from_secs(2)).await;
+    let absent = || async { absent_from_status(session, &[field]).await.ok() };
+    if session.watch(Duration::from_secs(20), absent).await.is_none() {
+        cancel_scheduled(session, field, cancel).await;
+    }
+}
+
+async fn cancel_scheduled(session: &Session, field: &str, cancel: &[&str]) {
+    let canceled = || async {
+        if absent_from_status(session, &[field]).await.is_err() {
+            session.support(cancel).await;
+        }
+        absent_from_status(session, &[field]).await
+    };
+    session
+        .insist(&format!("the {field} is canceled"), canceled)
+        .await;
+}
+
+async fn switchover_at(session: &Session, target: &str, rng: &mut Rng) {
+    let Some(at) = time_in(session, rng.between(2, 6) as i64).await else {
+        return;
+    };
+    session
+        .run(&["switchover", "--yes", "--to", target, "--at", &at])
+        .await;
+    await_or_cancel(session, "planned_switchover", &["switchover", "--cancel"]).await;
+}
+
+async fn switchover_cancel(session: &Session, target: &str, rng: &mut Rng) {
+    let cancel = ["switchover", "--cancel"];
+    let start = ["switchover", "--yes", "--to", target];
+    if rng.chance(50) {
+        let delay = Duration::from_millis(rng.between(0, 400));
+        tokio::join!(session.support(&start), async {
+            sleep(delay).await;
+            session.run(&cancel).await
+        });
+    } else if let Some(at) = time_in(session, 3_600).await {
+        session.support(&[&start[..], &["--at", &at]].concat()).await;
+        sleep(Duration::from_millis(rng.between(500, 3_000))).await;
+        session.run(&cancel).await;
+        cancel_scheduled(session, "planned_switchover", &cancel).await;
+    }
+}
+
+async fn failover(session: &Session, rng: &mut Rng) {
+    // Without a pause, the automatic failover usually comes first.
+    let paused = rng.chance(70);
+    if paused {
+        session.support(&["pause", "--reason", "manual-failover"]).await;
+    }
+    let target = standby(session, rng).await;
+    let no_primary =
+        || async { (standbys(session).await.len() == session.setup().nodes.len()).then_some(()) };
+    if session.watch(Duration::from_secs(12), no_primary).await.is_some() {
+        sleep(Duration::from_millis(rng.between(0, 3_000))).await;
+    }
+    session.run(&["failover", "--yes", "--to", &target]).await;
+    if paused {
+        session.undo(&["resume"]).await;
+    }
+}
+
+async fn restart(session: &Session, node: &str, rng: &mut Rng) {
+    match rng.below(4) {
+        0 => drop(session.run(&["restart", "--yes", node]).await),
+        1 => {
+            let Some(at) = time_in(session, rng.between(2, 6) as i64).await else {
+                return;
+            };
+            session.run(&["restart", "--yes", "--at", &at]).await;
+            await_or_cancel(session, "restart", &["restart", "--cancel"]).await;
+        }
+        _ => drop(session.run(&["restart", "--yes"]).await),
+    }
+}
+
+async fn rollout(session: &Session, rng: &mut Rng) {
+    let column = format!("c{}", rng.below(1 << 40));
+    let script = format!(
+        "ALTER TABLE {ROLLOUT_TABLE} ADD COLUMN {column} int;
+         UPDATE {ROLLOUT_TABLE} SET {column} = amount WHERE pg_sleep(0.001) IS NOT NULL;
+         CREATE INDEX {column}_index ON {ROLLOUT_TABLE} ({column});
+         DROP INDEX CONCURRENTLY {column}_index;
+         ALTER TABLE {ROLLOUT_TABLE} DROP COLUMN {column};\n"
+    );
+    let file = session.setup().scripts.join(format!("{column}.sql"));
+    // If the script cannot be written, the command fails and reports the file.
+    let _ = std::fs::write(&file, script);
+    session
+        .run(&["ddl", "apply", "--yes", &file.display().to_string()])
+        .await;
+    let ended = || async {
+        let phase = rollout_phase(session).await?;
+        // A step can fail for good reasons, such as a full disk or the schema freeze of an upgrade.
+        if phase == "failed" {
+            session.support(&["ddl", "abort", "--yes"]).await;
+        }
+        ensure!(phase.is_empty(), "its phase is \"{phase}\"");
+        Ok(())
+    };
+    session.insist("the rollout has ended", ended).await;
+}
+
+async fn restore(session: &Session, node: &str, rng: &mut Rng) {
+    let time = time_in(session, -(rng.between(2, 10) as i64)).await;
+    let mut words = vec!["restore", "--in-place", "--yes"];
+    match &time {
+        Some(time) if rng.chance(50) => words.extend(["--to-time", time]),
+        _ => words.push("--to-immediate"),
+    }
+    if rng.chance(30) {
+        words.extend(["--node", node]);
+    }
+    // Writes are unavailable until the abort, so the restore gets only a part of the budget.
+    let limit = Duration::from_millis(rng.between(1_000, 20_000));
+    session
+        .call(&session.setup().cluster, Purpose::Main, &words, Some(limit))
+        .await;
+    sleep(Duration::from_millis(rng.between(0, 2_000))).await;
+    let aborted = || async {
+        // The status can come from an agent that has not seen the restore yet, so always send the abort.
+        session.support(&["restore", "--abort", "--yes"]).await;
+        let phase = restore_phase(session).await?;
+        ensure!(phase.is_empty(), "its phase is \"{phase}\"");
+        Ok(())
+    };
+    session.insist("the restore is aborted", aborted).await;
+}
+
+async fn upgrade(session: &Session, rng: &mut Rng) {
+    let Some(newer) = &session.setup().newer_postgres else {
+        return;
+    };
+    let (to, bin_dir) = (
+        binaries::major_version(newer).to_string(),
+        newer.display().to_string(),
+    );
+    let start = ["upgrade", "start", "--yes", "--to", &to, "--bin-dir", &bin_dir];
+    let methods: [&[&str]; 4] = [&[], &[], &["--copy-files"], &["--pg-upgrade"]];
+    let limit = Duration::from_secs(rng.between(2, 40));
+    if session
+        .run(&[&start, methods[rng.below(4) as usize]].concat())
+        .await
+    {
+        let ready = || async {
+            let phase = upgrade_phase(session).await.ok()?;
+            ["following", "ready", ""].contains(&phase.as_str()).then_some(())
+        };
+        sleep(Duration::from_secs(2)).await;
+        session.watch(limit, ready).await;
+    }
+    let aborted = || async {
+        session.support(&["upgrade", "abort", "--yes"]).await;
+        let phase = upgrade_phase(session).await?;
+        ensure!(phase.is_empty(), "its phase is \"{phase}\"");
+        Ok(())
+    };
+    session.insist("the upgrade is aborted", aborted).await;
+}
+
+/// Pauses or cancels another action's procedure. If there is none, a rolling restart provides one.
+async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
+    let (pick, cancel) = (rng.next(), rng.chance(35));
+    let any = || async {
+        let list = procedures(session).await.ok()?;
+        let index = (pick % list.len().max(1) as u64) as usize;
+        list.into_iter().nth(index).map(|procedure| procedure.id)
+    };
+    // This logs a `pgctl` that lacks the command.
+    session.support(&["procedure", "list"]).await;
+    if let Some(id) = session.watch(Duration::from_secs(3), any).await {
+        return control(session, &id, cancel, hold).await;
+    }
+    tokio::join!(session.support(&["restart", "--yes"]), async {
+        if let Some(id) = session.watch(Duration::from_secs(5), any).await {
+            control(session, &id, cancel, hold).await;
+        }
+    });
+}
+
+async fn control(session: &Session, id: &str, cancel: bool, hold: Duration) {
+    if cancel {
+        session.run(&["procedure", "cancel", id]).await;
+        return;
+    }
+    session.run(&["procedure", "pause", id]).await;
+    sleep(hold).await;
+    let resumed = || async {
+        session.support(&["procedure", "resume", id]).await;
+        let list = procedures(session).await?;
+        match list.iter().find(|it| it.id == id && it.state == "paused") {
+            Some(paused) => bail!("{}", paused.entry),
+            None => Ok(()),
+        }
+    };
+    session.insist("the procedure is resumed", resumed).await;
+}

@@ -1,0 +1,98 @@
+//! The random operator: it issues `pgctl` commands on a seeded schedule, concurrently with the faults.
+//!
+//! An action is a command and the commands that undo it. Up to two actions of different kinds run at a time.
+
+mod actions;
+mod kind;
+mod progress;
+mod session;
+
+pub use kind::{Action, choose};
+pub use session::{Pgctl, Setup};
+
+use crate::checker::operator::Log;
+use crate::rng::Rng;
+use anyhow::{Context, Result};
+use session::{Session, Shared};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::sleep;
+
+/// A running operator.
+pub struct Operator {
+    shared: Arc<Shared>,
+    task: JoinHandle<Result<()>>,
+}
+
+impl Operator {
+    /// Starts to issue commands.
+    pub fn start(setup: Setup, rng: Rng) -> Operator {
+        let shared = Arc::new(Shared::new(setup));
+        let task = tokio::spawn(dispatch(Arc::clone(&shared), rng));
+        Operator { shared, task }
+    }
+
+    /// Whether a command has exceeded the budget. No fault may start then, so that a hang cannot be blamed on faults.
+    pub fn is_overdue(&self) -> bool {
+        self.shared.overdue.load(Ordering::Relaxed) > 0
+    }
+
+    /// Suspends or allows the start of further actions.
+    pub fn suspend(&self, suspended: bool) {
+        self.shared.suspended.store(suspended, Ordering::Relaxed);
+    }
+
+    /// Starts no further action. The operator completes the current ones, and checks that nothing is left in progress.
+    pub fn stop(&self) {
+        self.shared.stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Operator::log`] would return immediately.
+    pub fn is_finished(&self) -> bool {
+        self.task.is_finished()
+    }
+
+    /// Waits for the end of a stopped operator, and returns its log.
+    ///
+    /// # Errors
+    /// The operator panicked.
+    pub async fn log(self) -> Result<Log> {
+        self.task.await.context("the operator panicked")??;
+        Ok(std::mem::take(&mut *self.shared.log()))
+    }
+}
+
+async fn dispatch(shared: Arc<Shared>, rng: Rng) -> Result<()> {
+    let mut tasks = JoinSet::new();
+    let mut running: Vec<Action> = Vec::new();
+    'schedule: for planned in kind::schedule(rng, shared.setup.actions.clone()) {
+        loop {
+            while let Some(done) = tasks.try_join_next() {
+                let done = done.context("an action panicked")?;
+                running.retain(|action| *action != done);
+            }
+            if shared.stopping.load(Ordering::Relaxed) {
+                break 'schedule;
+            }
+            let held = shared.suspended.load(Ordering::Relaxed) || shared.overdue.load(Ordering::Relaxed) > 0;
+            if !held && running.len() <= usize::from(planned.overlaps) && !running.contains(&planned.action) {
+                break;
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        running.push(planned.action);
+        let session = Session::new(Arc::clone(&shared), planned.action.name());
+        tasks.spawn(async move {
+            sleep(planned.delay).await;
+            Box::pin(actions::perform(&session, planned.action, Rng::new(planned.seed))).await;
+            planned.action
+        });
+    }
+    while let Some(done) = tasks.join_next().await {
+        done.context("an action panicked")?;
+    }
+    Box::pin(progress::check_all_finished(&Session::new(shared, "end"))).await;
+    Ok(())
+}

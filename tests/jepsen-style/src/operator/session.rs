@@ -1,0 +1,287 @@
+//! Running `pgctl` with a time limit, and logging the outcome.
+
+use super::Action;
+use crate::checker::Nanos;
+use crate::checker::operator::{Call, End, Log, Purpose};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Mono, binaries};
+use serde_json::Value;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Output, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The interval between two polls or retries.
+pub const POLL: Duration = Duration::from_millis(700);
+
+/// Runs `pgctl` against a cluster without borrowing the cluster, which the nemesis owns.
+#[derive(Clone, Debug)]
+pub struct Pgctl {
+    program: PathBuf,
+    endpoints: String,
+    secret: Option<PathBuf>,
+}
+
+impl Pgctl {
+    /// Uses the cluster's current members as endpoints.
+    ///
+    /// # Errors
+    /// `pgctl` is not built.
+    pub fn of(cluster: &Cluster) -> Result<Pgctl> {
+        Ok(Pgctl {
+            program: binaries::ours("pgctl")?,
+            endpoints: cluster.endpoints(),
+            secret: cluster.secret.clone(),
+        })
+    }
+
+    /// Dropping the future kills the program.
+    async fn output(&self, words: &[&str]) -> std::io::Result<Output> {
+        let mut command = Command::new(&self.program);
+        command
+            .args(words)
+            .env("PGCTL_ENDPOINT", &self.endpoints)
+            .envs(self.secret.iter().map(|file| ("PGCTL_SECRET_FILE", file)))
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        command.output().await
+    }
+}
+
+/// Everything that the operator needs to know.
+#[derive(Debug)]
+pub struct Setup {
+    pub actions: Vec<Action>,
+    pub cluster: Pgctl,
+    pub standby_cluster: Pgctl,
+    /// The data nodes, with the addresses of their health endpoints.
+    pub nodes: Vec<(String, SocketAddr)>,
+    /// A server that no fault affects, to format times.
+    pub clock: SocketAddr,
+    /// A configuration file that names the repository.
+    pub config: String,
+    /// A directory for SQL scripts.
+    pub scripts: PathBuf,
+    /// The binaries of a newer major version.
+    pub newer_postgres: Option<PathBuf>,
+    /// A command may take this long under faults, and twice as long again without them.
+    pub budget: Duration,
+    /// The origin of the times in progress messages.
+    pub run_from: Nanos,
+}
+
+/// The state that all actions share with the nemesis.
+#[derive(Debug)]
+pub struct Shared {
+    pub setup: Setup,
+    /// The number of commands that have exceeded the budget.
+    pub overdue: AtomicUsize,
+    pub suspended: AtomicBool,
+    pub stopping: AtomicBool,
+    log: Mutex<Log>,
+}
+
+impl Shared {
+    pub fn new(setup: Setup) -> Shared {
+        let log = Log {
+            kinds: setup.actions.iter().map(|action| action.name()).collect(),
+            ..Log::default()
+        };
+        Shared {
+            setup,
+            overdue: AtomicUsize::new(0),
+            suspended: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
+            log: Mutex::new(log),
+        }
+    }
+
+    pub fn log(&self) -> MutexGuard<'_, Log> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts in [`Shared::overdue`] until it is dropped.
+struct Overdue<'a>(&'a AtomicUsize);
+
+impl Drop for Overdue<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The commands of one action.
+pub struct Session {
+    shared: Arc<Shared>,
+    kind: &'static str,
+}
+
+impl Session {
+    pub fn new(shared: Arc<Shared>, kind: &'static str) -> Session {
+        Session { shared, kind }
+    }
+
+    pub fn setup(&self) -> &Setup {
+        &self.shared.setup
+    }
+
+    /// Runs the action's main command. Returns whether it succeeded.
+    pub async fn run(&self, words: &[&str]) -> bool {
+        self.call(&self.setup().cluster, Purpose::Main, words, None).await == End::Succeeded
+    }
+
+    /// Runs a command that prepares or follows the main one. Returns whether it succeeded.
+    pub async fn support(&self, words: &[&str]) -> bool {
+        self.call(&self.setup().cluster, Purpose::Support, words, None)
+            .await
+            == End::Succeeded
+    }
+
+    /// Runs and logs a command. The operator kills it after `interrupt`, which is not a hang.
+    pub async fn call(
+        &self,
+        pgctl: &Pgctl,
+        purpose: Purpose,
+        words: &[&str],
+        interrupt: Option<Duration>,
+    ) -> End {
+        let at = Mono::now().nanos();
+        let output = match interrupt {
+            Some(limit) => timeout(limit, pgctl.output(words))
+                .await
+                .map_err(|_| End::Interrupted),
+            None => self.bounded(pgctl.output(words)).await.ok_or(End::Hung),
+        };
+        let (end, message) = match output {
+            Ok(Ok(output)) if output.status.success() => (End::Succeeded, String::new()),
+            Ok(Ok(output)) => (End::of_exit_code(output.status.code()), error_text(&output)),
+            Ok(Err(error)) => (End::Crashed, error.to_string()),
+            Err(End::Hung) => (End::Hung, self.explain().await),
+            Err(end) => (end, String::new()),
+        };
+        let since = |at: Nanos| at.saturating_sub(self.setup().run_from) as f64 / 1e9;
+        let call = Call {
+            kind: self.kind,
+            purpose,
+            command: words.join(" "),
+            at_s: since(at),
+            ended_s: since(Mono::now().nanos()),
+            end,
+            message,
+        };
+        eprintln!("jepsen: {call:.200}");
+        self.shared.log().calls.push(call);
+        end
+    }
+
+    /// Repeats an idempotent command until it succeeds. Not succeeding in time is a violation.
+    pub async fn undo(&self, words: &[&str]) {
+        let what = format!("\"pgctl {}\" succeeds", words.join(" "));
+        self.insist(&what, || async {
+            ensure!(self.support(words).await, "the last attempt failed");
+            Ok(())
+        })
+        .await;
+    }
+
+    /// Repeats `attempt` until it succeeds. Not succeeding in time is a violation.
+    pub async fn insist<F: Future<Output = Result<()>>>(&self, what: &str, attempt: impl Fn() -> F) {
+        let mut last = "the first attempt hung".to_owned();
+        let attempts = Box::pin(async {
+            while let Err(error) = attempt().await {
+                last = format!("{error:#}");
+                sleep(POLL).await;
+            }
+        });
+        if self.bounded(attempts).await.is_none() {
+            let (kind, explanation) = (self.kind, self.explain().await);
+            let message = format!("{kind}: timed out waiting until {what}: {last}; {explanation}");
+            eprintln!("jepsen: {message}");
+            self.shared.log().stuck.push(message);
+        }
+    }
+
+    /// Polls for at most `limit` until `poll` returns a value.
+    pub async fn watch<T, F: Future<Output = Option<T>>>(
+        &self,
+        limit: Duration,
+        poll: impl Fn() -> F,
+    ) -> Option<T> {
+        let end = Instant::now() + limit;
+        while Instant::now() < end {
+            if let Ok(Some(found)) = timeout(end - Instant::now(), poll()).await {
+                return Some(found);
+            }
+            sleep(POLL / 3).await;
+        }
+        None
+    }
+
+    /// The JSON output of a read-only command, which is not logged.
+    ///
+    /// # Errors
+    /// The command failed.
+    pub async fn query(&self, words: &[&str]) -> Result<Value> {
+        let output = self
+            .setup()
+            .cluster
+            .output(&[words, &["-o", "json"]].concat())
+            .await?;
+        ensure!(
+            output.status.success(),
+            "pgctl {}: {}",
+            words.join(" "),
+            error_text(&output)
+        );
+        serde_json::from_slice(&output.stdout)
+            .with_context(|| format!("could not parse pgctl {}", words.join(" ")))
+    }
+
+    /// Waits for one budget, then keeps faults away and waits for two more.
+    async fn bounded<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let budget = self.setup().budget;
+        let mut work = std::pin::pin!(work);
+        if let Ok(done) = timeout(budget, &mut work).await {
+            return Some(done);
+        }
+        self.shared.overdue.fetch_add(1, Ordering::Relaxed);
+        let _overdue = Overdue(&self.shared.overdue);
+        timeout(2 * budget, work).await.ok()
+    }
+
+    /// The cluster's own account of what is blocked. Later actions may change the state before evidence is collected.
+    async fn explain(&self) -> String {
+        let output = timeout(
+            Duration::from_secs(20),
+            self.setup().cluster.output(&["explain", "--shut"]),
+        )
+        .await;
+        match output {
+            Ok(Ok(output)) => format!(
+                "pgctl explain: {}",
+                one_line(&[output.stdout, output.stderr].concat())
+            ),
+            _ => "pgctl explain did not respond".to_owned(),
+        }
+    }
+}
+
+fn error_text(output: &Output) -> String {
+    let text = one_line(&output.stderr);
+    // Progress messages precede the error.
+    match text.rfind("pgctl: ") {
+        Some(start) if End::of_exit_code(output.status.code()) != End::Crashed => text[start..].to_owned(),
+        _ => format!("{}: {text} {}", output.status, one_line(&output.stdout)),
+    }
+}
+
+fn one_line(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes)
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
+}
