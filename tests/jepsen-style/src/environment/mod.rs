@@ -147,6 +147,8 @@ impl Environment {
             cluster: Pgctl::of(cluster)?,
             standby_cluster: Pgctl::of(&self.standby_cluster)?,
             nodes: nodes.collect(),
+            servers: cluster.pg_addresses(),
+            standby_data: self.standby_cluster.node("n1").data_dir()?.to_owned(),
             clock: self.subscriber.address,
             config: self.config.clone(),
             scripts: cluster.lab().dir().to_owned(),
@@ -178,6 +180,9 @@ fn schema() -> String {
          ALTER TABLE {ROLLOUT_TABLE} OWNER TO app;
          ANALYZE {ROLLOUT_TABLE};
          CREATE TABLE jepsen_probe (id bigserial PRIMARY KEY);
+         -- An upgrade by logical replication requires a replica identity for every table.
+         ALTER TABLE jepsen_set REPLICA IDENTITY FULL;
+         ALTER TABLE jepsen_nothing REPLICA IDENTITY FULL;
          CREATE PUBLICATION jepsen FOR TABLE jepsen_set WITH (publish = 'insert');"
     )
 }

@@ -171,8 +171,10 @@ impl Disks {
 }
 
 /// Removes what rejoins have set aside beside a node's data: an operator would, in the end.
-pub fn remove_set_aside(node: &Node) -> Result<()> {
-    let Ok(data) = node.data_dir() else { return Ok(()) };
+///
+/// # Errors
+/// A directory cannot be removed.
+pub fn remove_set_aside(data: &Path) -> Result<()> {
     let name = data
         .file_name()
         .unwrap_or_default()

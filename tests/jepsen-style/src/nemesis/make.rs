@@ -304,8 +304,8 @@ impl Nemesis {
             let patience = Duration::from_secs(5).min(end - Instant::now());
             match self.cluster.wait_all_in_sync(patience).await {
                 Ok(primary) => {
-                    for node in self.cluster.nodes() {
-                        disk::remove_set_aside(node)?;
+                    for node in self.cluster.data_nodes() {
+                        disk::remove_set_aside(node.data_dir()?)?;
                     }
                     return Ok(primary);
                 }

@@ -13,7 +13,7 @@ mod schedule;
 mod whom;
 
 pub use clock::Clocks;
-pub use disk::Disks;
+pub use disk::{Disks, remove_set_aside};
 pub use fault::{Family, Fault, choose};
 pub use machine::Machine;
 pub use make::{Made, Nemesis, panics};

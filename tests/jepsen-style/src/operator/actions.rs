@@ -5,11 +5,12 @@ use super::progress::{absent_from_status, procedures, restore_phase, rollout_pha
 use super::session::Session;
 use crate::checker::operator::Purpose;
 use crate::environment::{MAX_LOCKS, ROLLOUT_TABLE};
+use crate::nemesis::remove_set_aside;
 use crate::rng::Rng;
 use anyhow::{bail, ensure};
 use lab::{binaries, http, sql};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// Performs one action to its end.
 pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
@@ -97,7 +98,9 @@ pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
         Action::Upgrade => upgrade(session, rng).await,
         Action::SiteStatus => on_standby_cluster(session, &["site", "status"]).await,
         Action::SiteReinit => {
-            on_standby_cluster(session, &["reinit", "n1", "--yes", "--delete-old-data"]).await
+            // Without this, a long run fills the disk. A failure only leaves the directories for the next time.
+            let _ = remove_set_aside(&setup.standby_data);
+            on_standby_cluster(session, &["reinit", "n1", "--yes"]).await;
         }
         Action::Procedure => procedure(session, hold / 2, rng).await,
     }
@@ -254,14 +257,29 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
     let time = time_in(session, -(rng.between(2, 10) as i64)).await;
     let mut words = vec!["restore", "--in-place", "--yes"];
     match &time {
-        Some(time) if rng.chance(50) => words.extend(["--to-time", time]),
+        Some(time) if rng.chance(50) => {
+            // The target must be archived. Only the primary accepts this statement.
+            for server in &session.setup().servers {
+                let _ = timeout(
+                    Duration::from_secs(1),
+                    sql::query(*server, "SELECT pg_switch_wal()"),
+                )
+                .await;
+            }
+            sleep(Duration::from_secs(1)).await;
+            words.extend(["--to-time", time]);
+        }
         _ => words.push("--to-immediate"),
     }
     if rng.chance(30) {
         words.extend(["--node", node]);
     }
     // Writes are unavailable until the abort, so the restore gets only a part of the budget.
-    let limit = Duration::from_millis(rng.between(1_000, 20_000));
+    let limit = Duration::from_millis(if rng.chance(30) {
+        rng.between(500, 4_000)
+    } else {
+        20_000
+    });
     session
         .call(&session.setup().cluster, Purpose::Main, &words, Some(limit))
         .await;
@@ -321,7 +339,7 @@ async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
         return control(session, &id, cancel, hold).await;
     }
     tokio::join!(session.support(&["restart", "--yes"]), async {
-        if let Some(id) = session.watch(Duration::from_secs(5), any).await {
+        if let Some(id) = session.watch(Duration::from_secs(10), any).await {
             control(session, &id, cancel, hold).await;
         }
     });

@@ -60,6 +60,10 @@ pub struct Setup {
     pub standby_cluster: Pgctl,
     /// The data nodes, with the addresses of their health endpoints.
     pub nodes: Vec<(String, SocketAddr)>,
+    /// The data nodes' servers.
+    pub servers: Vec<SocketAddr>,
+    /// The data directory of the standby cluster's node.
+    pub standby_data: PathBuf,
     /// A server that no fault affects, to format times.
     pub clock: SocketAddr,
     /// A configuration file that names the repository.
@@ -274,7 +278,12 @@ fn error_text(output: &Output) -> String {
     let text = one_line(&output.stderr);
     // Progress messages precede the error.
     match text.rfind("pgctl: ") {
-        Some(start) if End::of_exit_code(output.status.code()) != End::Crashed => text[start..].to_owned(),
+        Some(start) if End::of_exit_code(output.status.code()) != End::Crashed => {
+            // An upgrade lists its failed checks on standard output.
+            let stdout = String::from_utf8_lossy(&output.stdout);
+            let blockers: Vec<&str> = stdout.lines().filter(|line| line.contains("BLOCK")).collect();
+            one_line(format!("{} {}", &text[start..], blockers.join(" ")).as_bytes())
+        }
         _ => format!("{}: {text} {}", output.status, one_line(&output.stdout)),
     }
 }
