@@ -62,7 +62,7 @@ kills: ## Kill repository writers at random times, without PostgreSQL; ROUNDS=10
 
 .PHONY: jepsen
 jepsen: deps ## Inject faults and check the results; TIME=600 NODES=3|5|2w SEED NEMESES WORKLOAD PROFILE MODE
-	@servers=$$(scripts/test-servers) && \
+	@servers=$$(scripts/test-servers $(if $(findstring --postgres,$(JEPSEN_ARGS)),15 17 18)) && \
 	  cargo build --release --locked --package agent --package ctl --package jepsen --bins && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/jepsen --time $(or $(TIME),600) --nodes $(or $(NODES),3) \
 	    $(if $(SEED),--seed $(SEED)) --nemeses $(or $(NEMESES),all) --workloads $(or $(WORKLOAD),all) \
