@@ -278,6 +278,8 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
         change.cause,
         Cause::Switchover | Cause::ManualFailover | Cause::Restore
     );
+    // At bootstrap no other node has data, so a tag that blocked this node would leave the cluster without a primary.
+    let bootstraps = state.level > 0 && first(state) && state.following.is_none();
     match state.members.get(&change.to) {
         None => Reason::shut(
             ID,
@@ -305,7 +307,7 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
             )
         }
         Some(_) => match state.held_back(change.to) {
-            Some(why) if !by_hand && !stays(state, change) => Reason::shut(
+            Some(why) if !by_hand && !bootstraps && !stays(state, change) => Reason::shut(
                 ID,
                 format!("node \"{name}\" {why}"),
                 "Run \"pgctl failover --to NODE\", or change the tag with \"pgctl member tag NODE\".",

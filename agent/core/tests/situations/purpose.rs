@@ -1,10 +1,12 @@
 //! What nodes are for: who is preferred, who is waited for, who streams from whom, and until when automation rests.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, node_view, primary, report, request, round, serving, standby, told,
-    well,
+    N1, N2, N3, SYSTEM, at, coordinator_view, down, founded, node_view, primary, report, request, round,
+    serving, standby, told, well,
 };
-use agent_core::cluster::{ClusterState, Command, Release, SyncMode, SyncSite, fit_for_switchover};
+use agent_core::cluster::{
+    ClusterState, Command, FEATURE_LEVEL, Release, SyncMode, SyncSite, fit_for_switchover,
+};
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView};
 use agent_core::decide::node::{Conf, NodeAction};
 use agent_core::ids::{DataId, NodeId};
@@ -252,4 +254,38 @@ fn a_time_zone_in_a_schedule_requires_level_3() {
         };
         assert_eq!(state.apply(&command).is_ok(), accepted, "level {level}");
     }
+}
+
+fn before_bootstrap() -> ClusterState {
+    let mut state = founded(SyncMode::Quorum);
+    state.level = FEATURE_LEVEL;
+    state.members.get_mut(&N1).expect("a member").nofailover = true;
+    state
+}
+
+#[test]
+fn bootstrap_prefers_a_node_that_may_be_promoted() {
+    let state = before_bootstrap();
+    let empty = |node| {
+        let mut pg = down();
+        (pg.server, pg.control) = (Server::NoData, None);
+        report(node, pg)
+    };
+    let view = coordinator_view(N1, &state, [N1, N2, N3].map(empty).to_vec());
+    let actions = agent_core::decide::cluster::decide(&view).actions;
+    assert!(
+        matches!(
+            actions[..],
+            [ClusterAction::Propose(Command::ChooseCreator { node: N2, .. })]
+        ),
+        "{actions:?}"
+    );
+}
+
+#[test]
+fn a_nofailover_node_with_the_only_data_becomes_the_first_primary() {
+    let mut state = before_bootstrap();
+    (state.creator, state.system_id) = (Some(N1), Some(SYSTEM));
+    let view = coordinator_view(N1, &state, vec![report(N1, standby(at(1, 100), false))]);
+    assert_eq!(agent_core::decide::cluster::decide(&view).rule, "first-epoch");
 }

@@ -83,7 +83,8 @@ fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
         );
         return Decision::wait("wait-for-the-data", reason);
     }
-    let node = best.or_else(|| data_nodes.iter().copied().min());
+    let preference = |node: &NodeId| (!view.state.may_take_over(*node), *node);
+    let node = best.or_else(|| data_nodes.iter().copied().min_by_key(preference));
     match node {
         Some(node) => Decision::act(
             "choose-creator",
