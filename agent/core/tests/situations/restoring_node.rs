@@ -339,3 +339,16 @@ fn the_granted_node_is_started_at_its_target_until_it_was_promoted() {
     view.pg = recovering();
     assert_does("and it is down", &view, "keep-restored", "KeepRestored");
 }
+
+#[test]
+fn restored_data_report_their_position_from_the_commit_until_the_promotion() {
+    assert!(!data(1, true).may_report_position(&restoring(RestorePhase::Inspecting)));
+    let mut committing = restoring(RestorePhase::Committing);
+    assert!(data(1, true).may_report_position(&committing));
+    assert!(!data(1, false).may_report_position(&committing));
+    assert!(!data(2, true).may_report_position(&committing));
+    assert!(data(1, true).may_report_position(&committed()));
+    let why = String::new();
+    act(&mut committing, Some("no"), RestoreAct::Abort { why }).expect("aborted");
+    assert!(!data(1, true).may_report_position(&committing));
+}

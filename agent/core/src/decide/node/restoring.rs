@@ -2,13 +2,25 @@
 //! promoted here. After the grant the holder's own rules promote it like any standby.
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
-use crate::cluster::{Command, InPlaceRestore, RestoreAct, RestorePhase, RestoreReached};
+use crate::cluster::{ClusterState, Command, InPlaceRestore, RestoreAct, RestorePhase, RestoreReached};
 use crate::pg::ControlState;
 use crate::reason::Reason;
 use crate::time::WallTime;
 use crate::view::{Server, StandbyView};
 
 const ID: &str = "no-restore-in-the-way";
+
+impl RestoredData {
+    /// Whether a pledge may include the position of these data: only after the operator has committed their restore. That
+    /// lasts past the grant, because the node needs another epoch if it fails before its promotion.
+    #[must_use]
+    pub fn may_report_position(&self, state: &ClusterState) -> bool {
+        let committing = state.restores.running.as_ref().is_some_and(|running| {
+            running.id == self.id && running.round == self.round && running.phase == RestorePhase::Committing
+        });
+        self.ready && (committing || state.restores.ended(&self.id) == Some(true))
+    }
+}
 
 /// What a restore asks of this node; `None` where the ordinary rules hold.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
