@@ -234,6 +234,27 @@ fn a_scheduled_procedure_that_missed_its_window_does_not_run() {
 }
 
 #[test]
+fn a_scheduled_switchover_is_dropped_once_its_start_was_rejected() {
+    let mut state = serving(SyncMode::Quorum);
+    let planned = PlannedSwitchover {
+        request: request("night"),
+        to: Some(N2),
+        due: WallTime(DUE),
+    };
+    let refusal = Rejected::Conflict {
+        id: "switchover-running".to_owned(),
+        message: "another switchover was committed first".to_owned(),
+    };
+    state.requests.push_back((planned.becomes(), Err(refusal)));
+    state.planned_switchover = Some(planned);
+    let mut view = healthy(&state);
+    view.wall = WallTime(DUE);
+    let end = proposal(&view).expect("an end");
+    state.apply(&end).expect("accepted");
+    assert!(state.planned_switchover.is_none() && state.switchover.is_none());
+}
+
+#[test]
 fn a_restart_ends_when_its_node_is_lost() {
     for begun in [false, true] {
         let mut state = serving(SyncMode::Quorum);

@@ -29,6 +29,11 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
     if view.state.holder == planned.to {
         return drop("the target is already the primary".to_owned());
     }
+    // The state answers a repeated request as it did the first time.
+    let mut requests = view.state.requests.iter();
+    if let Some((_, Err(refusal))) = requests.find(|(request, _)| *request == planned.becomes()) {
+        return drop(format!("could not start the switchover: {refusal}"));
+    }
     let age = |node| {
         let (at, _) = view.reports.reports.get(&node)?;
         Some(view.now.since(*at))
