@@ -6,6 +6,7 @@ use crate::event::Event;
 use crate::faults::Trouble;
 use crate::postgres::{Data, Run, Step};
 use crate::raft::id;
+use crate::replay::Backlog;
 use crate::wal::Place;
 use crate::world::World;
 use agent_core::ids::Epoch;
@@ -67,6 +68,7 @@ impl World {
         let server = &mut self.nodes[node].server;
         server.run = Run::Primary;
         server.epoch = Epoch(0);
+        server.backlog = Backlog::default();
         server.by_hand = Some(now);
         server.receiver = None;
         server.data = Some(Data {

@@ -35,7 +35,8 @@ pub struct Checks {
 }
 
 /// Rules under which there is nothing to do and nothing to explain.
-const AT_REST: [&str; 12] = [
+const AT_REST: [&str; 13] = [
+    "follows-the-other-site",
     "streaming",
     "primary-serves",
     "holder-is-well",
@@ -172,10 +173,20 @@ impl World {
                 }
                 let by_hand = matches!(
                     change.cause,
-                    Cause::PledgeRepair | Cause::Switchover | Cause::ManualFailover
+                    Cause::PledgeRepair | Cause::Switchover | Cause::ManualFailover | Cause::Restore
                 );
                 if before.pause.is_some() && !by_hand {
                     self.violation("a paused cluster changes its primary by itself");
+                }
+                if change.cause == Cause::Failover && !before.may_take_over(change.to) {
+                    self.violation("an automatic failover promotes a node that its tags exclude");
+                }
+                let restore = before.restores.running.as_ref();
+                if let Some(target) = restore.and_then(|running| self.recovery_target(&running.target)) {
+                    if change.cause != Cause::Restore {
+                        self.violation("a node is granted an epoch during a restore");
+                    }
+                    self.discard_commits_after(target);
                 }
                 self.checks.losses.granted(before, change);
                 if change.cause != Cause::ManualFailover
@@ -210,6 +221,13 @@ impl World {
         again.next_event = state.next_event;
         // It only says that a grant must be decided anew.
         again.revision = state.revision;
+        // A rollout counts every attempt to begin a step, and only displays the number.
+        let intent = |state: &ClusterState| state.rollouts.current.as_ref()?.intent;
+        if let (Some(rollout), Some(first)) = (&mut again.rollouts.current, intent(state))
+            && let Some(second) = &mut rollout.intent
+        {
+            second.attempt = first.attempt;
+        }
         if again != *state {
             self.violation(&format!("a replayed command changes the state: {command:?}"));
         }
@@ -343,6 +361,14 @@ impl World {
         {
             waited_for.retain(apart);
         }
+        if waited_for
+            .iter()
+            .filter(|node| state.may_take_over(**node))
+            .count()
+            >= wanted
+        {
+            waited_for.retain(|node| state.may_take_over(*node));
+        }
         let full = state.settings.sync_mode == SyncMode::Async
             || (rule.members.len() == waited_for.len()
                 && (0..self.nodes.len()).all(counts)
@@ -357,14 +383,33 @@ impl World {
             let orders = format!("{:?} {:?}", state.switchover, state.failover_order);
             return self.with_reasons(&format!("an order is not carried out: {orders}"));
         }
-        String::new()
+        // Runs with a mutant end without this check, so that their known seeds stay valid.
+        match self.unfinished_procedure().filter(|_| self.mutant.is_none()) {
+            Some(unfinished) => self.with_reasons(&unfinished),
+            None => String::new(),
+        }
+    }
+
+    /// Whether several commits were acknowledged since the cluster was first found whole.
+    pub fn acknowledges_commits(&mut self) -> bool {
+        let acknowledged = self.checks.acknowledged;
+        acknowledged > *self.checks.whole_at.get_or_insert(acknowledged) + self.nodes.len() as u64
     }
 
     fn with_reasons(&self, what: &str) -> String {
         let mut text = what.to_owned();
         for node in 0..self.nodes.len() {
             if let Some(agent) = &self.nodes[node].agent {
-                for reason in agent.explain.iter().filter(|reason| !reason.open) {
+                let coordinator = agent
+                    .coordinator_reasons
+                    .iter()
+                    .filter(|_| self.raft.leader == Some(node));
+                for reason in agent
+                    .explain
+                    .iter()
+                    .chain(coordinator)
+                    .filter(|reason| !reason.open)
+                {
                     text.push_str(&format!("; n{}: {} ({})", node + 1, reason.id, reason.found));
                 }
             }

@@ -7,7 +7,6 @@ use crate::world::World;
 use agent_core::cluster::Release;
 use agent_core::decide::cluster::{self, ClusterAction, CoordinatorView, Round, Word};
 use agent_core::ids::Epoch;
-use agent_core::time::WallTime;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +19,9 @@ impl World {
         }
         let state = self.state(node);
         let now = self.nodes[node].clock.mono(self.now);
+        let wall = self.wall();
         self.notice_stray_pledges(node);
+        self.track_silent_jobs(node, &state);
         let mutated = Mutant::coordinators_state(self.mutant, &state);
         let knows_lag = self.mutant != Some(Mutant::UnknownLagIsNone);
         let agent = self.agent(node);
@@ -29,7 +30,7 @@ impl World {
             state: mutated.map_or(Cow::Borrowed(&*state), Cow::Owned),
             reports: std::mem::take(&mut agent.reports),
             now,
-            wall: WallTime(0),
+            wall,
             memory: std::mem::take(&mut agent.coordinator),
         };
         if !knows_lag {
@@ -56,6 +57,7 @@ impl World {
         if !decision.actions.is_empty() || self.verbose {
             self.note(|| format!("n{} coordinator: {}", node + 1, decision.rule));
         }
+        self.agent(node).coordinator_reasons = decision.reasons;
         for action in decision.actions {
             match action {
                 ClusterAction::Propose(command) => self.propose(node, command),

@@ -104,7 +104,7 @@ impl World {
     /// restarts with less WAL under the same data ID. Another node still has that WAL, but may be down.
     pub fn damage_unreplayed_wal(&mut self, node: usize) -> bool {
         // The examination demands a takeover after one fault. With this second one, only the failed primary may have the WAL.
-        if matches!(self.exam, crate::exam::Exam::Running { .. }) {
+        if matches!(self.exam, crate::exam::Exam::Running { .. }) || self.scenario.is_some() {
             return false;
         }
         // Drawing a random number would change the runs that are known to catch the mutants.

@@ -7,6 +7,7 @@ use crate::mutants::Mutant;
 use crate::node::Agent;
 use crate::postgres::{Run, Who};
 use crate::raft::id;
+use crate::tasks::Tasks;
 use crate::wal::Place;
 use crate::world::{REPORT, World};
 use agent_core::cluster::{Cause, ClusterState, Command, SwitchoverPhase, SyncRule};
@@ -65,6 +66,7 @@ impl World {
                 lineage: it.disk.lineage,
                 broken: it.disk.broken,
                 start: it.life,
+                restored: it.disk.restore.as_ref().map(|mark| mark.data.clone()),
                 ..NodeMemory::default()
             },
             conf: None,
@@ -81,7 +83,9 @@ impl World {
             look_pending: false,
             coordinate_pending: false,
             explain: Vec::new(),
+            coordinator_reasons: Vec::new(),
             answers: Vec::new(),
+            tasks: Tasks::default(),
         });
         self.note(|| format!("n{} agent starts at entry {back}", node + 1));
         self.check_readable(node, back);
@@ -168,6 +172,7 @@ impl World {
     /// Observes, decides, performs.
     pub fn look(&mut self, node: usize) {
         self.agent(node).look_pending = false;
+        self.run_tasks(node);
         if self.nodes[node].kind == agent_core::cluster::MemberKind::Witness {
             return;
         }
@@ -228,7 +233,11 @@ impl World {
             }
             _ => {}
         }
-        let decision = node::decide(&view);
+        let shuts_down = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
+        let decision = match mutant.is_none() && agent.job.as_ref().is_some_and(shuts_down) {
+            true => node::decide_at_work(&view, "shutdown"),
+            false => node::decide(&view),
+        };
         let NodeView { conf, memory, .. } = view;
         agent.conf = conf;
         agent.memory = memory;
@@ -342,6 +351,9 @@ impl World {
                     );
                 }
             }
+            NodeAction::Checkpoint { request } if self.plan.tasks && !self.nodes[node].old => {
+                self.prepare_switchover(node, &request);
+            }
             NodeAction::Checkpoint { request } => {
                 if !self.agent(node).checkpointing {
                     self.agent(node).checkpointing = true;
@@ -362,8 +374,12 @@ impl World {
     }
 
     fn may_attach(&mut self, node: usize, conf: &Conf) -> bool {
-        let epoch = self.state(node).epoch;
-        conf.upstream.is_none() || self.agent(node).voter.pledge() <= epoch
+        conf.upstream.is_none() || !self.has_pledged_to_stay_cut(node)
+    }
+
+    pub fn has_pledged_to_stay_cut(&mut self, node: usize) -> bool {
+        let state = self.state(node);
+        self.agent(node).voter.pledge() > state.epoch && !state.follows_another_site()
     }
 
     fn perform_start(&mut self, node: usize, conf: Conf) {
@@ -470,6 +486,8 @@ impl World {
     }
 
     pub fn propose(&mut self, node: usize, command: Command) {
+        // Proposals that differ only in their time are duplicates.
+        let command = command.at(WallTime(0));
         let agent = self.agent(node);
         if agent.proposals.iter().any(|(_, running)| *running == command) {
             return;
@@ -477,7 +495,7 @@ impl World {
         self.tickets += 1;
         let ticket = self.tickets;
         self.agent(node).proposals.push((ticket, command.clone()));
-        self.send_proposal(node, ticket, command);
+        self.send_proposal(node, ticket, command.at(self.wall()));
         self.agent_after(node, 1_000 * MS, Timer::ProposalLost { ticket });
     }
 
@@ -497,6 +515,7 @@ impl World {
                 agent.memory.gate = Some(*epoch);
             }
         }
+        self.task_proposal_ended(node, &command, accepted);
         if let Command::ChooseCreator { node: creator, .. } = command
             && accepted
             && creator == id(node)

@@ -76,6 +76,7 @@ pub enum Timer {
     Look,
     Coordinate,
     Report,
+    Tasks,
     Renew {
         epoch: Epoch,
     },
@@ -147,6 +148,7 @@ pub enum Event {
     Client,
     Trouble(Trouble),
     Converged,
+    Scenario,
 }
 
 /// What happens next: earliest first, and of one instant in the order in which they were made.

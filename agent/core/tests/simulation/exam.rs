@@ -50,11 +50,21 @@ impl World {
     pub fn begin_exam(&mut self) -> bool {
         let state = self.raft.newest().clone();
         let Some(holder) = state.holder else { return false };
-        if self.exam != Exam::Ahead || state.settings.sync_mode != SyncMode::Quorum || !self.rng.chance(300) {
+        // The seeds that catch the mutants were found with an examination in quorum mode only.
+        let skipped = self.mutant.is_some() && state.settings.sync_mode != SyncMode::Quorum;
+        if self.exam != Exam::Ahead || skipped || !self.rng.chance(300) {
             return false;
         }
         let primary = index(holder);
-        let loss = *self.rng.pick(&LOSSES);
+        let mut loss = *self.rng.pick(&LOSSES);
+        // An asynchronous primary that renews its lease for over a second without reporting may have written any amount of
+        // WAL. The cluster rightly waits for it.
+        if loss == Loss::Deaf
+            && state.settings.sync_mode == SyncMode::Async
+            && state.settings.timing.lease_ms > 500
+        {
+            loss = Loss::Isolated;
+        }
         self.note(|| format!("--- exam: {loss:?} n{}", primary + 1));
         self.exam = Exam::Running {
             primary,
@@ -99,7 +109,9 @@ impl World {
             StonithMode::BestEffort | StonithMode::Required => 6_000,
         };
         let bound: Time = timing.promise_ms * 5 + state.settings.failover_pause_ms * 11 / 10 + 3_000 + device;
-        self.after(bound * MS, Event::Trouble(Trouble::ExamEnds));
+        // The new primary replays its backlog, and a standby does so before it connects.
+        let replay = 2 * self.plan.replay_lag.iter().copied().max().unwrap_or_default();
+        self.after(bound * MS + replay, Event::Trouble(Trouble::ExamEnds));
         true
     }
 
@@ -110,7 +122,7 @@ impl World {
 
     /// Somebody must serve by now.
     pub fn end_exam(&mut self) {
-        let Exam::Running { epoch, .. } = self.exam else {
+        let Exam::Running { epoch, primary } = self.exam else {
             return;
         };
         self.exam = Exam::Over;
@@ -120,11 +132,21 @@ impl World {
                 .holder
                 .is_some_and(|holder| self.nodes[index(holder)].server.run == Run::Primary);
         // A degrade that was on its way when the primary was lost has been recorded after it: nobody may take over then.
-        let degraded = state.sync.iter().any(|rule| rule.epoch == epoch && rule.k == 0);
-        // An operator's last word may have arrived only now: in `strict` mode one server alone takes no writes.
+        let mode = state.settings.sync_mode;
+        let degraded =
+            mode != SyncMode::Async && state.sync.iter().any(|rule| rule.epoch == epoch && rule.k == 0);
+        let unrestricted = mode == SyncMode::Quorum && self.ineligible_nodes().is_empty();
+        // An operator's last command may have arrived only now.
         let may_act = state.pause.is_none()
             && state.maintenance.is_empty()
-            && state.settings.sync_mode == SyncMode::Quorum;
+            && (unrestricted || (self.mutant.is_none() && self.can_fail_over_from(primary)));
+        if serves {
+            self.tally.count(match mode {
+                SyncMode::Async => "the examination ended with a new primary in async mode",
+                SyncMode::Quorum => "the examination ended with a new primary in quorum mode",
+                SyncMode::Strict => "the examination ended with a new primary in strict mode",
+            });
+        }
         if !serves && !degraded && may_act {
             let why = self.why_not_whole();
             self.violation(&format!("nobody took over in time: {why}"));

@@ -72,11 +72,16 @@ impl World {
     pub fn on_client(&mut self) {
         self.after(self.plan.commit_every, Event::Client);
         self.check_leases();
-        if self.rng.chance(10) {
+        self.write_at_source_cluster();
+        if self.scenario.is_none() && self.rng.chance(10) {
             self.keep_a_copy();
         }
         for node in 0..self.nodes.len() {
-            if self.nodes[node].server.writable() {
+            let server = &self.nodes[node].server;
+            if server.writable() && !server.options.refuses_clients {
+                if self.new_cluster_serves() {
+                    self.violation("the old and the new cluster of an upgrade both accept writes");
+                }
                 let size = if self.rng.chance(20) {
                     self.rng.between(1_000, 200_000)
                 } else {
@@ -243,6 +248,20 @@ impl World {
                     .rng
                     .pick(&[Fault::FailoverOrder, Fault::Switchover, Fault::ServerHang]);
                 self.strike(fault);
+            }
+            // Agents propose these commands only if the feature level allows them.
+            Fault::Retag | Fault::RotatePasswords | Fault::Rollout if self.raft.newest().level < 2 => {}
+            Fault::Retag => self.retag(),
+            Fault::RotatePasswords => {
+                let command = self.rotation();
+                self.operator(command);
+            }
+            Fault::Rollout => {
+                let command = self.new_rollout();
+                self.operator(command);
+            }
+            Fault::BulkLoad => {
+                self.commit(node, 20 << 20, Who::Client);
             }
             Fault::Moved => self.moves(node),
             Fault::Starved => self.nodes[node].starved_until = self.now + soon,

@@ -7,7 +7,7 @@ use crate::faults::Trouble;
 use crate::postgres::Run;
 use crate::raft::{id, index};
 use crate::world::World;
-use agent_core::cluster::Command;
+use agent_core::cluster::{Command, RestartAct, SyncMode, SyncSite};
 use agent_core::time::WallTime;
 
 /// An operator waits for so long before acknowledged commits are given up.
@@ -53,14 +53,60 @@ impl World {
         }
         if !self.why_not_whole().is_empty() {
             self.checks.whole_at = None;
+            self.override_tags();
+            self.cancel_stuck_restart();
             self.last_resort();
             return;
         }
-        // It serves only if new commits are acknowledged, too.
-        let acknowledged = self.checks.acknowledged;
-        let before = *self.checks.whole_at.get_or_insert(acknowledged);
-        if acknowledged > before + self.nodes.len() as u64 && !self.begin_exam() {
+        if self.acknowledges_commits() && !self.begin_exam() {
             self.done = true;
+        }
+    }
+
+    /// The cluster waits for an operator if only nodes that their tags exclude could take over. The operator follows the
+    /// hints in `pgctl explain`.
+    fn override_tags(&mut self) {
+        let state = self.raft.newest().clone();
+        let Some(holder) = state
+            .holder
+            .map(index)
+            .filter(|_| self.mutant.is_none() && self.now > self.plan.horizon + HOPES)
+        else {
+            return;
+        };
+        let ineligible = self.ineligible_nodes();
+        if self.nodes[holder].server.run != Run::Primary && !self.can_do_without(&ineligible) {
+            for node in ineligible {
+                self.tally
+                    .count("an operator had to make a node eligible for promotion");
+                self.make_eligible(node);
+            }
+            return;
+        }
+        let synchronous = |node: usize| {
+            state.settings.sync_mode == SyncMode::Async
+                || state
+                    .sync_rule()
+                    .is_some_and(|rule| rule.members.contains(&id(node)))
+                || (state.settings.sync_site == SyncSite::Other && state.may_be_waited_for(id(node)))
+        };
+        let has_target = (0..self.plan.data_nodes())
+            .any(|node| node != holder && !ineligible.contains(&node) && synchronous(node));
+        let hands_over = state
+            .restart
+            .as_ref()
+            .is_some_and(|order| !order.in_place && order.turn == Some(id(holder)));
+        if hands_over && !has_target {
+            self.tally
+                .count("an operator canceled a restart that had no switchover target");
+            let command = Command::Restart {
+                request: Some(self.request()),
+                act: RestartAct::End {
+                    why: "canceled".to_owned(),
+                },
+                at: self.wall(),
+            };
+            self.operator(command);
         }
     }
 

@@ -5,6 +5,7 @@ use crate::event::Timer;
 use crate::mutants::Mutant;
 use crate::postgres::{Data, Run, Step, Who};
 use crate::raft::{id, index};
+use crate::tasks::SOURCE;
 use crate::wal::Place;
 use crate::world::World;
 use agent_core::cluster::Replica;
@@ -41,6 +42,8 @@ impl World {
             NodeAction::Copy { .. } => Some("base backup"),
             NodeAction::Rewind { .. } => Some("rewind"),
             NodeAction::Restore { .. } => Some("restore"),
+            NodeAction::RestoreInPlace { .. } => Some("restore in place"),
+            NodeAction::PutBack { .. } => Some("putting the old data back"),
             _ => None,
         }
     }
@@ -50,8 +53,7 @@ impl World {
         let delay = match &action {
             NodeAction::CreateDatabase => self.rng.between(100, 400) * MS,
             NodeAction::Copy { from, .. } | NodeAction::Rewind { from, .. } => {
-                let from = from_of(from);
-                source = Some((from, self.nodes[from].server.life));
+                source = Some(self.server_at(from));
                 if matches!(action, NodeAction::Rewind { .. }) {
                     self.agent(node).memory.broken = true;
                     self.nodes[node].disk.broken = true;
@@ -60,10 +62,17 @@ impl World {
             }
             NodeAction::Restore { .. } => self.takes(100 * MS, self.plan.longest_copy),
             NodeAction::SetDataAside { source: from, .. } => {
-                let from = from_of(from);
-                source = Some((from, self.nodes[from].server.life));
+                source = Some(self.server_at(from));
                 self.rng.between(1, 10) * MS
             }
+            NodeAction::RestoreInPlace {
+                id, round, target, ..
+            } => {
+                self.begin_restore(node, id, *round, target);
+                self.takes(100 * MS, self.plan.longest_copy)
+            }
+            // The agent waits for the replay before it asks for the promotion.
+            NodeAction::Promote { .. } if !self.has_replayed_all(node) => return,
             NodeAction::Configure { conf, .. } => self.reload_server(node, conf) + 1,
             NodeAction::Promote { grant, conf } => {
                 let (epoch, timeline) = (grant.epoch(), grant.timeline());
@@ -195,6 +204,14 @@ impl World {
                     memory.failed_rungs.insert(Rung::Repository);
                 }
             },
+            NodeAction::RestoreInPlace { .. } => self.finish_restore(node),
+            NodeAction::PutBack { .. } => self.put_back(node),
+            NodeAction::KeepRestored { .. } => self.keep_restored(node),
+            NodeAction::SetDataAside { .. }
+                if self.agent(node).memory.copy_ordered && self.source_of(node, job.source).is_some() =>
+            {
+                self.reinitialize(node)
+            }
             // Not while there is nobody to copy from.
             NodeAction::SetDataAside { .. }
                 if self.nodes[node].server.run == Run::Down && self.source_of(node, job.source).is_some() =>
@@ -202,8 +219,11 @@ impl World {
                 self.nodes[node].server.data = None;
                 self.whole_again(node);
             }
-            NodeAction::Configure { conf, .. } | NodeAction::Promote { conf, .. } if same_server => {
-                self.agent(node).conf = Some(conf)
+            NodeAction::Configure { conf, .. } if same_server => self.agent(node).conf = Some(conf),
+            NodeAction::Promote { conf, .. } if same_server => {
+                self.agent(node).conf = Some(conf);
+                self.agent(node).memory.copy_ordered = false;
+                self.keep_restored(node);
             }
             NodeAction::Stop | NodeAction::Restart if same_server => self.kill_server(node),
             NodeAction::StopDiverged { epoch, .. } => {
@@ -250,12 +270,25 @@ impl World {
         }
     }
 
+    /// The node behind an upstream, and the current life of its server.
+    fn server_at(&self, upstream: &Upstream) -> (usize, u64) {
+        if upstream.outside {
+            return (SOURCE, 0);
+        }
+        let from = from_of(upstream);
+        (from, self.nodes[from].server.life)
+    }
+
     fn source_of(&self, node: usize, source: Option<(usize, u64)>) -> Option<Data> {
         let (from, life) = source?;
+        if from == SOURCE {
+            return self.source_cluster_data();
+        }
         let server = &self.nodes[from].server;
         let runs = matches!(server.run, Run::Primary | Run::Standby);
         let serves = runs && server.life == life && self.net.reaches(node, from, self.now);
-        server.data.filter(|_| serves)
+        let logs_in = self.accepts_password(from, &self.state(node).secrets.replication_password);
+        server.data.filter(|_| serves && logs_in)
     }
 
     fn on_the_line(&mut self, node: usize, epoch: Epoch) {
@@ -264,7 +297,7 @@ impl World {
         self.nodes[node].disk.lineage = Some(epoch);
     }
 
-    fn whole_again(&mut self, node: usize) {
+    pub fn whole_again(&mut self, node: usize) {
         self.nodes[node].disk.broken = false;
         let memory = &mut self.agent(node).memory;
         memory.broken = false;

@@ -391,7 +391,7 @@ impl World {
 
     pub fn answer_release(&mut self, node: usize, releasing: &Releasing) {
         self.agent(node).releasing = false;
-        let job = self.agent(node).job.is_some();
+        let job = self.agent(node).job.is_some() || !self.may_report_position(node);
         let strays = self.mutant != Some(Mutant::StrayedDataCount);
         let server = &self.nodes[node].server;
         // What a job is about to change is not told, nor what was written without a grant.

@@ -36,6 +36,11 @@ pub struct Losses {
 }
 
 impl Losses {
+    /// Every later primary must have the WAL up to `place`.
+    pub fn require(&mut self, place: Place, at: Time) {
+        self.kept.push(Acknowledged { place, at });
+    }
+
     pub fn granted(&mut self, before: &ClusterState, change: &EpochChange) {
         let epoch = before.epoch.next();
         let by_word = change.cause == Cause::ManualFailover && change.may_lose_bytes.is_some();
@@ -55,6 +60,26 @@ impl Losses {
 }
 
 impl World {
+    /// A committed restore discards exactly the commits after its recovery target.
+    pub fn discard_commits_after(&mut self, target: Place) {
+        let losses = &mut self.checks.losses;
+        losses
+            .kept
+            .retain(|commit| self.wal.contains(target, commit.place));
+        losses.require(target, self.now);
+    }
+
+    pub fn check_has_every_commit(&mut self, node: usize, reader: &str) {
+        let end = self.nodes[node].server.place();
+        let has = |commit: &Acknowledged| end.is_some_and(|end| self.wal.contains(end, commit.place));
+        if !self.checks.losses.kept.iter().all(has) {
+            self.violation(&format!(
+                "lost: {reader} reads n{}, which lacks acknowledged commits",
+                node + 1
+            ));
+        }
+    }
+
     /// A commit was acknowledged: it must be there, and stay.
     pub fn check_kept(&mut self, node: usize, place: Place) {
         let epoch = self.nodes[node].server.epoch;
@@ -76,8 +101,7 @@ impl World {
                 ));
             }
         }
-        let at = self.now;
-        self.checks.losses.kept.push(Acknowledged { place, at });
+        self.checks.losses.require(place, self.now);
     }
 
     /// A server was promoted under `epoch` at `place`. It may do so late, when the next grant has been given.

@@ -123,11 +123,11 @@ impl Mutant {
     /// once the model has changed (the test tells the new one then).
     pub fn known_seed(self) -> Option<u64> {
         Some(match self {
-            Mutant::DeadlineFromTheAnswer => 2_297,
-            Mutant::ReleaseNotDurable => 4_181,
-            Mutant::ReleaseWhileBound => 3_394,
-            Mutant::OldVotersDroppedAtOnce => 1_378,
-            Mutant::NoPledgeRepair => 1_264,
+            Mutant::DeadlineFromTheAnswer => 3_405,
+            Mutant::ReleaseNotDurable => 2_187,
+            Mutant::ReleaseWhileBound => 1_079,
+            Mutant::OldVotersDroppedAtOnce => 1_367,
+            Mutant::NoPledgeRepair => 1_206,
             _ => return None,
         })
     }

@@ -4,6 +4,7 @@ use crate::clock::{Clock, Time};
 use crate::event::Event;
 use crate::jobs::Job;
 use crate::postgres::Server;
+use crate::tasks::{Conversion, RestoreMark, Tasks};
 use agent_core::cluster::{Command, MemberKind, SyncRule};
 use agent_core::decide::cluster::CoordinatorMemory;
 use agent_core::decide::node::{Conf, NodeMemory};
@@ -21,6 +22,8 @@ pub struct AgentDisk {
     pub promise_limit: Duration,
     pub lineage: Option<Epoch>,
     pub broken: bool,
+    pub restore: Option<RestoreMark>,
+    pub conversion: Conversion,
 }
 
 /// What an agent keeps in memory.
@@ -52,8 +55,10 @@ pub struct Agent {
     pub look_pending: bool,
     pub coordinate_pending: bool,
     pub explain: Vec<Reason>,
+    pub coordinator_reasons: Vec<Reason>,
     /// For the mutant that counts its lease from the answer: who has answered which renewal.
     pub answers: Vec<(u64, NodeId)>,
+    pub tasks: Tasks,
 }
 
 #[derive(Debug)]

@@ -36,14 +36,19 @@ impl World {
             },
             (Run::Standby, Some(data)) => Server::Standby(StandbyView {
                 position: self.wal.position(data.place),
-                replay: Lsn(data.place.lsn),
+                replay: Lsn(self.replay_lsn(node)),
                 replay_age_ms: None,
-                upstream: server.upstream.as_ref().map(|(_, upstream)| upstream.clone()),
-                receiver: server.receiver.as_ref().map(|_| Receiver {
+                upstream: server
+                    .upstream
+                    .as_ref()
+                    .map(|(_, upstream)| upstream)
+                    .or(server.options.source.as_ref())
+                    .cloned(),
+                receiver: (server.receiver.is_some() || server.streams_from_source).then_some(Receiver {
                     streaming: true,
                     latest_end: Lsn(data.place.lsn),
                 }),
-                replay_paused: false,
+                replay_paused: self.is_at_recovery_target(node),
             }),
             (Run::Primary, Some(data)) => Server::Primary(PrimaryView {
                 position: self.wal.position(data.place),
@@ -84,7 +89,7 @@ impl World {
             slot_names: None,
             overridden_settings: Vec::new(),
             unrecovered: server.data.is_some_and(|data| data.unrecovered),
-            not_streaming: None,
+            not_streaming: self.divergence_from_source(node),
             missing_slots: Default::default(),
             lowered: Vec::new(),
             outside_slots: None,
@@ -129,7 +134,7 @@ impl World {
             streaming: true,
             sync_state: if sender.listed() { "quorum" } else { "async" }.to_owned(),
             flush: Lsn(sender.flush),
-            replay: Lsn(sender.flush),
+            replay: Lsn(sender.flush.min(self.replay_lsn(sender.node))),
         }
     }
 }

@@ -3,7 +3,8 @@
 use crate::clock::{MS, Time};
 use crate::mutants::Mutant;
 use crate::rng::Rng;
-use agent_core::cluster::{MemberKind, Settings, SyncMode, SyncSite};
+use crate::tasks::Defect;
+use agent_core::cluster::{MemberKind, Settings, SyncMode};
 use agent_core::timing::Timing;
 use std::collections::BTreeMap;
 
@@ -53,6 +54,12 @@ pub enum Fault {
     Starved,
     /// Every server is restarted, one after the other.
     RollingRestart,
+    /// The operator excludes a node from automatic promotion, or makes it eligible again.
+    Retag,
+    RotatePasswords,
+    Rollout,
+    /// One transaction writes so much WAL that the replay backlog affects the choice of a primary.
+    BulkLoad,
 }
 
 impl Fault {
@@ -83,6 +90,14 @@ impl Fault {
         Fault::RestartOthers,
         Fault::Misroute,
         Fault::RollingRestart,
+    ];
+
+    const WITH_TASKS: [Fault; 5] = [
+        Fault::Retag,
+        Fault::RotatePasswords,
+        Fault::Rollout,
+        Fault::BulkLoad,
+        Fault::Switchover,
     ];
 
     /// Those that touch what evidence rests on: disks, timelines, processes, names.
@@ -207,6 +222,13 @@ pub struct Plan {
     pub longest_copy: Time,
     /// What each node is for.
     pub tags: Vec<BTreeMap<String, String>>,
+    /// How long each standby takes to replay WAL that it has received.
+    pub replay_lag: Vec<Time>,
+    /// The agents run the tasks in `crate::tasks`, and control a pooler.
+    pub tasks: bool,
+    /// Of the checkpoints with which those tasks prepare a switchover.
+    pub longest_checkpoint: Time,
+    pub defect: Option<Defect>,
 }
 
 impl Plan {
@@ -287,39 +309,68 @@ impl Plan {
             repository: rng.chance(400),
             longest_copy: *rng.pick(&[1_500, 8_000]) * MS,
             tags: vec![BTreeMap::new(); nodes],
+            replay_lag: vec![0; nodes],
+            tasks: false,
+            longest_checkpoint: 500 * MS,
+            defect: None,
         }
     }
 
-    /// Gives some nodes a purpose. By draws of its own: what a seed stands for stays the same otherwise.
-    pub fn tag(&mut self, seed: u64) {
+    /// Adds tags, replay lag and the agent's other tasks. These have their own random numbers, and runs with a mutant
+    /// have none of them, so the seeds that catch the mutants stay valid.
+    pub fn extend(&mut self, seed: u64) {
         let mut rng = Rng::new(!seed);
-        let data = self
-            .kinds
+        self.draw_tags(&mut rng);
+        if rng.chance(400) {
+            self.replay_lag.fill_with(|| *rng.pick(&[0, 50, 400, 1_500]) * MS);
+        }
+        self.tasks = rng.chance(400);
+        if self.tasks {
+            self.longest_checkpoint = *rng.pick(&[500, 500, 6_000]) * MS;
+            self.faults
+                .extend(Fault::WITH_TASKS.into_iter().filter(|_| rng.chance(300)));
+        }
+    }
+
+    /// A cluster of data nodes without random faults.
+    pub fn healthy(nodes: usize, sync_mode: SyncMode) -> Plan {
+        Plan {
+            kinds: vec![MemberKind::Data; nodes],
+            voters: nodes,
+            settings: Settings {
+                timing: tightest_timing(800, 100),
+                sync_mode,
+                sync_standbys: 1,
+                max_lag_bytes: 16 << 20,
+                switchover_deadline_ms: 6_000,
+                ..Settings::default()
+            },
+            faults: Vec::new(),
+            quiet: 0,
+            horizon: 0,
+            pause: 0,
+            guards: true,
+            quick: false,
+            at_grants: 0,
+            raw_ppm: vec![0; nodes],
+            commit_every: 60 * MS,
+            old: vec![false; nodes],
+            repository: false,
+            longest_copy: 800 * MS,
+            tags: vec![BTreeMap::new(); nodes],
+            replay_lag: vec![0; nodes],
+            tasks: true,
+            longest_checkpoint: 300 * MS,
+            defect: None,
+        }
+    }
+
+    /// The data nodes come before the witnesses.
+    pub fn data_nodes(&self) -> usize {
+        self.kinds
             .iter()
             .filter(|kind| **kind == MemberKind::Data)
-            .count();
-        if data < 3 || !rng.chance(300) {
-            return;
-        }
-        let mut set = |node: usize, name: &str, value: &str| {
-            self.tags[node].insert(name.to_owned(), value.to_owned());
-        };
-        for node in 0..data {
-            if rng.chance(500) {
-                let priority = *rng.pick(&["1", "2", "3"]);
-                set(node, "failover_priority", priority);
-            }
-            set(node, "site", if node % 2 == 0 { "east" } else { "west" });
-        }
-        let (one, other) = (rng.index(data), rng.index(data));
-        if rng.chance(400) {
-            set(one, "nosync", "true");
-        } else if one != other && rng.chance(600) {
-            set(one, "replicatefrom", &format!("n{}", other + 1));
-        }
-        if rng.chance(400) {
-            self.settings.sync_site = SyncSite::Other;
-        }
+            .count()
     }
 }
 
@@ -327,6 +378,10 @@ impl Plan {
 pub fn timing(rng: &mut Rng) -> Timing {
     let lease_ms = *rng.pick(&[300, 400, 800, 2_000]);
     let fence_ms = *rng.pick(&[50, 100, 150]);
+    tightest_timing(lease_ms, fence_ms)
+}
+
+fn tightest_timing(lease_ms: u64, fence_ms: u64) -> Timing {
     let mut timing = Timing {
         renew_ms: lease_ms / 4,
         lease_ms,

@@ -3,12 +3,15 @@
 use crate::clock::{MS, Time};
 use crate::mutants::Mutant;
 use crate::raft::{id, index};
+use crate::replay::Backlog;
+use crate::tasks::Defect;
 use crate::wal::Place;
 use crate::world::World;
 use agent_core::cluster::Replica;
 use agent_core::decide::node::Conf;
 use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::{ControlState, SystemId, TimelineId};
+use agent_core::redact::Secret;
 use agent_core::time::ClockReading;
 use agent_core::view::Upstream;
 use std::collections::VecDeque;
@@ -48,6 +51,18 @@ impl SyncNames {
 
 /// The include file: where to stream from, and `synchronous_standby_names`.
 type File = (Option<(usize, Upstream)>, Rc<SyncNames>);
+
+/// The other settings in the include file.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// `recovery_min_apply_delay`.
+    pub apply_delay: Time,
+    pub refuses_clients: bool,
+    /// The password in `primary_conninfo`.
+    pub password: Secret,
+    /// The upstream, if it belongs to a source cluster.
+    pub source: Option<Upstream>,
+}
 
 /// A walsender, as the primary has it.
 #[derive(Debug)]
@@ -116,6 +131,10 @@ pub struct Server {
     pub names: Rc<SyncNames>,
     /// What its include file says.
     file: Option<File>,
+    file_options: Options,
+    pub options: Options,
+    pub backlog: Backlog,
+    pub streams_from_source: bool,
     /// What the checkpointer has told the backends: commits have to wait.
     pub commits_wait: bool,
     pub receiver: Option<Receiver>,
@@ -174,6 +193,10 @@ impl Server {
             upstream: None,
             names: Rc::new(SyncNames::read("")),
             file: None,
+            file_options: Options::default(),
+            options: Options::default(),
+            backlog: Backlog::default(),
+            streams_from_source: false,
             commits_wait: false,
             receiver: None,
             senders: Vec::new(),
@@ -192,6 +215,15 @@ impl Server {
         self.data.map(|data| data.place)
     }
 
+    /// A change of `primary_conninfo` restarts the WAL receiver.
+    pub fn set_password(&mut self, password: &Secret) {
+        if self.options.password != *password {
+            self.receiver = None;
+        }
+        self.file_options.password = password.clone();
+        self.options.password = password.clone();
+    }
+
     pub fn writable(&self) -> bool {
         self.run == Run::Primary || self.headless_until.is_some()
     }
@@ -205,6 +237,17 @@ impl World {
         }
         let number: u64 = upstream.host.strip_prefix('n')?.parse().ok()?;
         Some((index(NodeId(number)), upstream))
+    }
+
+    fn options_of(&self, node: usize, conf: &Conf) -> Options {
+        Options {
+            apply_delay: conf.apply_delay_ms * MS,
+            refuses_clients: conf.refuse_clients
+                && (self.plan.defect != Some(Defect::PromotionAdmitsClients)
+                    || self.nodes[node].server.run == Run::Primary),
+            password: self.state(node).secrets.replication_password.clone(),
+            source: conf.upstream.clone().filter(|upstream| upstream.outside),
+        }
     }
 
     fn names_of(&self, conf: &Conf) -> SyncNames {
@@ -233,12 +276,16 @@ impl World {
         let upstream = self.upstream_of(conf);
         let names = Rc::new(self.names_of(conf));
         let delay = self.takes(30 * MS, 400 * MS);
+        let options = self.options_of(node, conf);
+        self.advance_replay(node);
         let server = &mut self.nodes[node].server;
         if server.data.is_none() || server.run != Run::Down || server.headless_until.is_some() {
             return;
         }
         server.life += 1;
         server.run = Run::Starting;
+        server.file_options = options.clone();
+        server.options = options;
         server.file = Some((upstream.clone(), names.clone()));
         server.upstream = upstream;
         server.commits_wait = !names.names.is_empty();
@@ -255,6 +302,7 @@ impl World {
     /// Tells the server to read its configuration again. Gives the time when its postmaster will have.
     pub fn reload_server(&mut self, node: usize, conf: &Conf) -> Time {
         self.nodes[node].server.file = Some((self.upstream_of(conf), Rc::new(self.names_of(conf))));
+        self.nodes[node].server.file_options = self.options_of(node, conf);
         let delay = self.takes(MS, 20 * MS);
         self.server_after(node, delay, Step::Reloaded);
         delay
@@ -269,6 +317,7 @@ impl World {
         server.life += 1;
         server.run = Run::Down;
         server.senders.clear();
+        server.streams_from_source = false;
         server.receiver = None;
         server.waiting.clear();
         server.headless_until = None;
@@ -352,6 +401,7 @@ impl World {
         let server = &mut self.nodes[node].server;
         server.run = Run::Primary;
         server.epoch = epoch;
+        server.backlog = Backlog::default();
         server.receiver = None;
         server.data = Some(Data {
             place,
@@ -371,7 +421,12 @@ impl World {
         let Some((upstream, names)) = self.nodes[node].server.file.clone() else {
             return;
         };
+        self.advance_replay(node);
         let server = &mut self.nodes[node].server;
+        let options = server.file_options.clone();
+        server.set_password(&options.password);
+        server.streams_from_source &= options.source.is_some();
+        server.options = options;
         if server.upstream != upstream {
             server.receiver = None;
             server.upstream = upstream;
@@ -416,6 +471,15 @@ impl World {
         }
         self.ship(node);
         Some(commit.place)
+    }
+
+    /// Writes a commit with `synchronous_commit = local`.
+    pub fn commit_locally(&mut self, node: usize) -> Place {
+        let data = self.nodes[node].server.data.as_mut().expect("a primary has data");
+        data.place.lsn += RECORD;
+        let place = data.place;
+        self.ship(node);
+        place
     }
 
     /// The session's reply leaves the server.

@@ -238,20 +238,15 @@ impl World {
         if overtaken && self.rng.chance(600) {
             return;
         }
-        let outcome = self.append(command);
+        let Some(accepted) = self.commit_step(from, command) else {
+            return;
+        };
         if !overtaken {
-            self.send(
-                leader,
-                from,
-                Msg::Proposed {
-                    ticket,
-                    accepted: outcome.is_ok(),
-                },
-            );
+            self.send(leader, from, Msg::Proposed { ticket, accepted });
         }
     }
 
-    fn append(&mut self, command: &Command) -> Result<Applied, Rejected> {
+    pub fn append(&mut self, command: &Command) -> Result<Applied, Rejected> {
         let before = self.raft.newest().clone();
         let mut state = (*before).clone();
         let command = self.mutated(command, &mut state);
@@ -265,6 +260,7 @@ impl World {
         }
         state.events.clear();
         self.check_entry(&before, &command, &state, outcome.is_ok());
+        self.procedure_entry(&before, &state);
         if needs_the_new_version(&command) {
             self.raft.new_entries.push(self.raft.states.len());
         }

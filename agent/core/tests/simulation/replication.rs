@@ -2,7 +2,7 @@
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
-use crate::postgres::{Receiver, Run, Sender, Step};
+use crate::postgres::{Data, Receiver, Run, Sender, Step};
 use crate::wal::Place;
 use crate::world::World;
 
@@ -43,6 +43,9 @@ impl World {
     }
 
     fn beat_standby(&mut self, node: usize) {
+        if self.nodes[node].server.options.source.is_some() {
+            return self.stream_from_source_cluster(node);
+        }
         let now = self.now;
         if let Some(receiver) = &self.nodes[node].server.receiver {
             let upstream = receiver.upstream;
@@ -82,6 +85,10 @@ impl World {
             return;
         };
         let Some(own) = server.place() else { return };
+        // PostgreSQL starts a WAL receiver only after it has replayed its local WAL.
+        if !self.has_replayed_all(node) {
+            return;
+        }
         let upstream = if self.misrouted_until > now {
             self.somewhere(node, upstream)
         } else {
@@ -89,9 +96,11 @@ impl World {
         };
         let up = &self.nodes[upstream].server;
         // A standby passes on what it gets itself.
-        let passes_on = up.run == Run::Standby && up.receiver.is_some();
+        let passes_on =
+            up.run == Run::Standby && (up.receiver.is_some() || self.source_cluster_data().is_some());
         if !(up.run == Run::Primary || passes_on)
             || up.hung_until > now
+            || !self.accepts_password(upstream, &self.nodes[node].server.options.password)
             // Its slot is still in use by the connection before.
             || up.senders.iter().any(|sender| sender.node == node)
             || self.nodes[upstream].suspended
@@ -174,7 +183,7 @@ impl World {
     }
 
     pub fn on_wal(&mut self, to: usize, conn: u64, place: Place) {
-        let server = &mut self.nodes[to].server;
+        let server = &self.nodes[to].server;
         if server.run != Run::Standby
             || server
                 .receiver
@@ -183,15 +192,26 @@ impl World {
         {
             return;
         }
-        if let Some(data) = &mut server.data
-            && (data.place.branch != place.branch || data.place.lsn < place.lsn)
-        {
-            let timeline = self.wal.timeline(place.branch);
-            data.place = place;
-            data.control_timeline = timeline;
-            data.newest = data.newest.max(timeline);
+        if self.receive_wal(to, place) {
             self.reply(to, conn);
         }
+    }
+
+    /// Flushes the WAL up to `place`. Returns whether any of it was new.
+    pub fn receive_wal(&mut self, node: usize, place: Place) -> bool {
+        let is_new = |data: &Data| data.place.branch != place.branch || data.place.lsn < place.lsn;
+        let Some(data) = self.nodes[node].server.data.filter(is_new) else {
+            return false;
+        };
+        self.queue_for_replay(node);
+        let timeline = self.wal.timeline(place.branch);
+        self.nodes[node].server.data = Some(Data {
+            place,
+            control_timeline: timeline,
+            newest: data.newest.max(timeline),
+            ..data
+        });
+        true
     }
 
     /// A standby tells how far it has flushed.

@@ -47,7 +47,7 @@ impl World {
             },
             applied: agent.applied as u64,
             prepared_for: agent.memory.checkpoint_for.clone(),
-            preparation: None,
+            preparation: self.preparation(node),
             restarted: agent.memory.restarted_for.clone().map(|order| Restarted {
                 order,
                 held: None,
@@ -57,7 +57,7 @@ impl World {
             agent_version: String::new(),
             watchdog: None,
             fencing: None,
-            archive: None,
+            archive: self.archive_report(node).filter(|_| data),
             level: if it.old { 0 } else { FEATURE_LEVEL },
             open_port: None,
             progress: None,

@@ -10,14 +10,16 @@ use crate::network::{Datagrams, Network};
 use crate::node::{Agent, AgentDisk, Node};
 use crate::plan::Plan;
 use crate::postgres::{Data, Server, Step};
+use crate::procedures::Scenario;
 use crate::raft::{Raft, RaftEvent, id};
 use crate::rng::Rng;
 use crate::tally::Tally;
+use crate::tasks::Effects;
 use crate::wal::Wal;
 use agent_core::cluster::{ClusterState, Command, Member, MemberKind, Secrets};
 use agent_core::ids::NodeId;
 use agent_core::lease::Watch;
-use agent_core::time::ClockReading;
+use agent_core::time::{ClockReading, WallTime};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -46,6 +48,8 @@ pub struct World {
     pub doomed: Option<bool>,
     /// Since when an operator's word has been waited for.
     pub helpless_since: Option<Time>,
+    pub effects: Effects,
+    pub scenario: Option<Scenario>,
     pub tally: Tally,
     pub healed: bool,
     pub exam: Exam,
@@ -80,8 +84,12 @@ impl World {
         let mut rng = Rng::new(seed);
         let mut plan = Plan::of(&mut rng, mutant);
         if mutant.is_none() {
-            plan.tag(seed);
+            plan.extend(seed);
         }
+        World::with_plan(plan, rng, mutant, verbose)
+    }
+
+    pub fn with_plan(plan: Plan, mut rng: Rng, mutant: Option<Mutant>, verbose: bool) -> World {
         let count = plan.kinds.len();
         let voters: BTreeSet<NodeId> = (0..count).rev().take(plan.voters).map(id).collect();
         let nodes = (0..count)
@@ -127,6 +135,8 @@ impl World {
             lost: Vec::new(),
             doomed: None,
             helpless_since: None,
+            effects: Effects::default(),
+            scenario: None,
             tally: Tally::default(),
             healed: false,
             exam: Exam::Ahead,
@@ -139,8 +149,8 @@ impl World {
         }
     }
 
-    /// Runs to the end: until the cluster is whole after the last fault, or something is violated.
-    pub fn run(mut self) -> Outcome {
+    /// Starts the agents and the client, and bootstraps the cluster.
+    pub fn boot(&mut self) {
         self.note(|| "".to_owned());
         for node in 0..self.nodes.len() {
             self.nodes[node].disk.promise_limit = self.plan.settings.timing.promise();
@@ -150,27 +160,17 @@ impl World {
         self.found(&command);
         self.after(0, Event::Raft(RaftEvent::Tick));
         self.after(self.plan.commit_every, Event::Client);
+    }
+
+    /// Runs to the end: until the cluster is whole after the last fault, or something is violated.
+    pub fn run(mut self) -> Outcome {
+        self.boot();
         let first = self.plan.quiet + self.rng.below(2_000) * MS;
         self.after(first, Event::Trouble(Trouble::Next));
         self.after(self.plan.horizon, Event::Trouble(Trouble::HealAll));
         self.plan_upgrades();
         self.last = self.plan.horizon + WHOLE_WITHIN;
-        while let Some((at, event)) = self.queue.pop() {
-            self.now = at;
-            if self.now > self.last && self.checks.violation.is_none() {
-                let why = self.why_not_whole();
-                self.violation(&format!(
-                    "not whole {} s after the last fault: {why}",
-                    WHOLE_WITHIN / MS / 1_000
-                ));
-            }
-            if self.done || self.checks.violation.is_some() {
-                break;
-            }
-            self.events += 1;
-            self.mix(at);
-            self.dispatch(event);
-        }
+        self.run_events();
         Outcome {
             violation: self.checks.violation.clone(),
             hash: self.hash,
@@ -179,6 +179,22 @@ impl World {
             epochs: self.raft.newest().epoch.0,
             simulated: self.now,
             tally: self.tally,
+        }
+    }
+
+    pub fn run_events(&mut self) {
+        while let Some((at, event)) = self.queue.pop() {
+            self.now = at;
+            if self.now > self.last && self.checks.violation.is_none() {
+                let why = self.why_not_whole();
+                self.violation(&format!("the cluster did not recover in time: {why}"));
+            }
+            if self.done || self.checks.violation.is_some() {
+                break;
+            }
+            self.events += 1;
+            self.mix(at);
+            self.dispatch(event);
         }
     }
 
@@ -307,6 +323,7 @@ impl World {
             Event::Client => self.on_client(),
             Event::Trouble(trouble) => self.on_trouble(trouble),
             Event::Converged => self.look_whether_whole(),
+            Event::Scenario => self.poll_scenario(),
         }
     }
 
@@ -360,6 +377,7 @@ impl World {
         match timer {
             Timer::Tick => self.tick(node),
             Timer::Look => self.look(node),
+            Timer::Tasks => self.poll_tasks(node),
             Timer::Coordinate => self.coordinate(node),
             Timer::Report => {
                 self.report(node);
@@ -400,6 +418,11 @@ impl World {
     pub fn state(&self, node: usize) -> Arc<ClusterState> {
         let applied = self.nodes[node].agent.as_ref().map_or(0, |agent| agent.applied);
         self.raft.states[applied].clone()
+    }
+
+    /// The wall clock, which is the same on every node.
+    pub fn wall(&self) -> WallTime {
+        WallTime(self.now / MS)
     }
 
     pub fn reading(&self, node: usize) -> ClockReading {

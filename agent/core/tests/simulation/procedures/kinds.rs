@@ -1,0 +1,328 @@
+//! The table of procedure kinds. To test a new kind, add a row to `KINDS`.
+
+use crate::clock::MS;
+use crate::raft::{id, index};
+use crate::world::World;
+use agent_core::cluster::{
+    Cause, ClusterState, Command, DutyChange, DutyKind, OtherSite, PlannedSwitchover, RestartAct, RestoreAct,
+    RestorePhase, RestorePoint, RestoreTarget, Rollout, RolloutAct, RolloutPhase, SiteAct, SitePhase,
+    Transfer, UpgradeAct, UpgradeOrder, UpgradePhase,
+};
+use agent_core::time::WallTime;
+use std::collections::BTreeMap;
+
+pub struct Kind {
+    pub name: &'static str,
+    /// Starts the procedure. The operator submits the returned command until it is in the log.
+    pub start: fn(&mut World) -> Option<Command>,
+    /// The operator's next command, if the procedure is in a phase that waits for one.
+    pub attend: fn(&mut World, &ClusterState) -> Option<Command>,
+    /// Whether a run without faults had the intended result. The state is that from before the start.
+    pub succeeded: fn(&World, &ClusterState) -> bool,
+}
+
+pub static KINDS: &[Kind] = &[
+    Kind {
+        name: "switchover",
+        start: |world| {
+            Some(Command::StartSwitchover {
+                request: world.request(),
+                to: id(standby(world)),
+                at: world.wall(),
+            })
+        },
+        attend: unattended,
+        succeeded: |world, before| moved_by(world, before, Cause::Switchover),
+    },
+    Kind {
+        name: "scheduled switchover",
+        start: |world| {
+            let request = world.request();
+            let planned = PlannedSwitchover {
+                request: request.clone(),
+                to: Some(id(standby(world))),
+                due: soon(world),
+            };
+            Some(Command::PlanSwitchover {
+                request: Some(request),
+                planned: Some(planned),
+                why: String::new(),
+                at: world.wall(),
+            })
+        },
+        attend: unattended,
+        succeeded: |world, before| moved_by(world, before, Cause::Switchover),
+    },
+    Kind {
+        name: "manual failover",
+        start: |world| {
+            Some(Command::OrderFailover {
+                request: world.request(),
+                to: id(standby(world)),
+                accept_data_loss: false,
+                at: world.wall(),
+            })
+        },
+        attend: unattended,
+        succeeded: |world, before| moved_by(world, before, Cause::ManualFailover),
+    },
+    Kind {
+        name: "rolling restart",
+        start: |world| restart(world, None, false),
+        attend: unattended,
+        succeeded: |world, before| restarted(world) && moved_by(world, before, Cause::Switchover),
+    },
+    Kind {
+        name: "scheduled restart in place",
+        start: |world| restart(world, Some(soon(world)), true),
+        attend: unattended,
+        succeeded: |world, before| restarted(world) && world.raft.newest().holder == before.holder,
+    },
+    Kind {
+        name: "committed restore",
+        start: begin_restore,
+        attend: |world, state| {
+            let round = inspected_round(state)?;
+            restore(world, RestoreAct::Commit { round })
+        },
+        succeeded: |world, before| moved_by(world, before, Cause::Restore),
+    },
+    Kind {
+        name: "aborted restore",
+        start: begin_restore,
+        attend: |world, state| match inspected_round(state)? {
+            1 => {
+                let target = first_backup();
+                restore(world, RestoreAct::Step { target })
+            }
+            _ => restore(world, RestoreAct::Abort { why: String::new() }),
+        },
+        succeeded: |world, _| {
+            world
+                .raft
+                .newest()
+                .restores
+                .past
+                .iter()
+                .any(|past| !past.committed)
+        },
+    },
+    Kind {
+        name: "rollout",
+        start: |world| Some(world.new_rollout()),
+        // A committed restore pauses a rollout.
+        attend: |world, state| {
+            let paused = rollout_in(state, RolloutPhase::Paused)?;
+            rollout(
+                world,
+                RolloutAct::Resume {
+                    id: paused.id.clone(),
+                },
+            )
+        },
+        succeeded: |world, _| rollout_in(world.raft.newest(), RolloutPhase::Done).is_some(),
+    },
+    Kind {
+        name: "undone rollout",
+        start: |world| Some(world.new_rollout()),
+        attend: |world, state| {
+            let begun = rollout_in(state, RolloutPhase::Running).filter(|it| it.next() > 0);
+            let id = begun.or(rollout_in(state, RolloutPhase::Paused))?.id.clone();
+            rollout(world, RolloutAct::Abort { id, undo: true })
+        },
+        succeeded: |world, before| {
+            let primary = index(before.holder.expect("the cluster has a primary"));
+            let aborted = rollout_in(world.raft.newest(), RolloutPhase::Aborted);
+            aborted.is_some_and(|it| (0..2).all(|step| !world.step_is_applied(primary, it, step)))
+        },
+    },
+    Kind {
+        name: "logical upgrade and rollback",
+        start: |world| begin_upgrade(world, None),
+        attend: cut_over_and_roll_back,
+        succeeded: |world, _| world.tally.times("an upgrade moved clients") == 2,
+    },
+    Kind {
+        name: "pg_upgrade and rollback",
+        start: |world| begin_upgrade(world, Some(Transfer::Copy)),
+        attend: cut_over_and_roll_back,
+        succeeded: |world, _| world.tally.times("an upgrade moved clients") == 1,
+    },
+    Kind {
+        name: "site follow and promote",
+        start: |world| {
+            let other = OtherSite {
+                servers: vec![("source".to_owned(), 5432)],
+                user: "site".to_owned(),
+                password: "site".into(),
+                tls: BTreeMap::new(),
+                slot: None,
+            };
+            site(world, SiteAct::Follow { site: other })
+        },
+        attend: |world, state| {
+            let following = state.following.as_ref()?.phase == SitePhase::Following;
+            (following && world.may_promote_site()).then(|| site(world, SiteAct::TakeOver))?
+        },
+        succeeded: |world, before| world.raft.newest().granted_before == before.epoch,
+    },
+    Kind {
+        name: "password rotation",
+        start: |world| Some(world.rotation()),
+        attend: unattended,
+        succeeded: |world, _| world.tally.times("a primary changed the replication password") == 1,
+    },
+    Kind {
+        name: "scheduled job",
+        start: |world| {
+            Some(Command::Duty(Box::new(DutyChange::Order {
+                kind: DutyKind::Backup,
+                why: String::new(),
+                at: world.wall(),
+            })))
+        },
+        attend: unattended,
+        succeeded: |world, _| {
+            let done = world.raft.newest().duties.last_done.get(&DutyKind::Backup);
+            done.is_some_and(|record| world.job_result_exists(&record.id))
+        },
+    },
+    Kind {
+        name: "reinit",
+        start: |world| {
+            world.request_reinit(standby(world));
+            None
+        },
+        attend: unattended,
+        succeeded: |world, before| {
+            let node = standby(world);
+            !world.lost.is_empty()
+                && world.lost.iter().all(|(of, _)| *of == node)
+                && world.raft.newest().epoch == before.epoch
+        },
+    },
+];
+
+fn unattended(_: &mut World, _: &ClusterState) -> Option<Command> {
+    None
+}
+
+/// The first node that is not the primary and may be promoted.
+fn standby(world: &World) -> usize {
+    let state = world.raft.newest();
+    let nodes = state.data_members().map(|(node, _)| node);
+    let mut standbys = nodes.filter(|node| state.holder != Some(*node) && state.may_take_over(*node));
+    index(standbys.next().expect("every layout has an eligible standby"))
+}
+
+fn soon(world: &World) -> WallTime {
+    WallTime(world.wall().0 + 1_000)
+}
+
+fn moved_by(world: &World, before: &ClusterState, cause: Cause) -> bool {
+    let state = world.raft.newest();
+    state.holder != before.holder
+        && state
+            .history
+            .iter()
+            .any(|it| it.epoch > before.epoch && it.cause == cause)
+}
+
+fn restart(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<Command> {
+    let nodes = (0..world.plan.data_nodes()).map(id).collect();
+    Some(Command::Restart {
+        request: Some(world.request()),
+        act: RestartAct::Order { nodes, due, in_place },
+        at: world.wall(),
+    })
+}
+
+fn restarted(world: &World) -> bool {
+    let outcome = world.raft.newest().last_restart.as_ref();
+    outcome.is_some_and(|outcome| outcome.succeeded)
+        && world.tally.times("a server was restarted in its turn") >= world.plan.data_nodes() as u64
+}
+
+fn first_backup() -> RestoreTarget {
+    RestoreTarget {
+        point: RestorePoint::Immediate,
+        exclusive: false,
+        backup: Some("0".to_owned()),
+        timeline: None,
+    }
+}
+
+fn begin_restore(world: &mut World) -> Option<Command> {
+    let (node, target) = (id(standby(world)), first_backup());
+    restore(world, RestoreAct::Begin { node, target })
+}
+
+fn inspected_round(state: &ClusterState) -> Option<u32> {
+    let running = state.restores.running.as_ref()?;
+    (running.phase == RestorePhase::Inspecting).then_some(running.round)
+}
+
+fn restore(world: &mut World, act: RestoreAct) -> Option<Command> {
+    Some(Command::Restore {
+        request: Some(world.request()),
+        act: Box::new(act),
+        at: world.wall(),
+    })
+}
+
+fn rollout_in(state: &ClusterState, phase: RolloutPhase) -> Option<&Rollout> {
+    state
+        .rollouts
+        .current
+        .as_ref()
+        .filter(|rollout| rollout.phase == phase)
+}
+
+fn rollout(world: &mut World, act: RolloutAct) -> Option<Command> {
+    Some(Command::Rollout {
+        request: Some(world.request()),
+        act: Box::new(act),
+        at: world.wall(),
+    })
+}
+
+fn begin_upgrade(world: &mut World, transfer: Option<Transfer>) -> Option<Command> {
+    let act = UpgradeAct::Begin {
+        to: 18,
+        bin_dir: None,
+        port_offset: 100,
+        password: "upgrade".into(),
+        transfer,
+        copies_files: false,
+    };
+    upgrade(world, act)
+}
+
+/// Every simulated upgrade returns to the old cluster, because the checks apply to that cluster.
+fn cut_over_and_roll_back(world: &mut World, state: &ClusterState) -> Option<Command> {
+    let running = state.upgrade.as_ref().filter(|running| running.order.is_none())?;
+    let waited = (world.wall().0 - running.phase_since.0) * MS;
+    let order = match running.phase {
+        UpgradePhase::Following | UpgradePhase::Ready if running.new_turn == 0 => UpgradeOrder::Cutover,
+        UpgradePhase::Following => UpgradeOrder::Abort,
+        UpgradePhase::Switched if waited > 1_000 * MS => UpgradeOrder::Rollback,
+        _ => return None,
+    };
+    upgrade(world, UpgradeAct::Order { order })
+}
+
+fn upgrade(world: &mut World, act: UpgradeAct) -> Option<Command> {
+    Some(Command::Upgrade {
+        request: Some(world.request()),
+        act: Box::new(act),
+        at: world.wall(),
+    })
+}
+
+fn site(world: &mut World, act: SiteAct) -> Option<Command> {
+    Some(Command::Site {
+        request: Some(world.request()),
+        act,
+        at: world.wall(),
+    })
+}

@@ -1,0 +1,297 @@
+//! One run of a procedure on a healthy cluster, with at most one injection.
+
+use super::kinds::Kind;
+use crate::clock::{MS, Time};
+use crate::event::Event;
+use crate::raft::{id, index};
+use crate::world::World;
+use agent_core::cluster::{ClusterState, Command, SyncMode};
+use agent_core::ids::Epoch;
+use std::sync::Arc;
+
+const POLL: Time = 100 * MS;
+/// The promises from before the agents started have expired by then.
+const START_AFTER: Time = 2_000 * MS;
+const RESUBMIT_AFTER: Time = 700 * MS;
+/// A crashed agent restarts after one of these: within its lease, or after a failover.
+const AGENT_DOWNTIMES: [Time; 2] = [150 * MS, 3_000 * MS];
+/// A killed primary stays down for at least this long.
+const SHORTEST_OUTAGE: Time = 3_000 * MS;
+/// The others must acknowledge commits within this time. An upgrade waits 30 s for a silent node.
+const LONGEST_OUTAGE: Time = 45_000 * MS;
+/// The coordinator waits 180 s for a job that has sealed its claim.
+const FINISH_WITHIN: Time = 240_000 * MS;
+
+#[derive(Clone, Copy)]
+pub enum Injection {
+    /// The proposing agent crashes, and the command is lost.
+    CrashBefore,
+    /// The command is committed, and the proposing agent crashes before it learns the result.
+    CrashAfter,
+    /// The command is committed twice in a row.
+    Repeat,
+    /// The command is committed again after the next one.
+    RepeatLate,
+    /// The primary's machine fails while the command is on its way to the log.
+    KillPrimaryBefore,
+    KillPrimaryAfter,
+    /// The operator starts another procedure.
+    Start(&'static Kind),
+}
+
+/// A command that changed the state.
+#[derive(Debug, Clone)]
+pub struct Step {
+    /// Its number among all commands since the start of the procedure.
+    pub number: usize,
+    pub command: Command,
+}
+
+struct Outage {
+    node: usize,
+    epoch: Epoch,
+    since: Time,
+    /// No node knows how much the primary has written.
+    end_unknown: bool,
+}
+
+pub struct Scenario {
+    kinds: Vec<&'static Kind>,
+    /// The injection that is still due.
+    pub injection: Option<(Step, Injection)>,
+    /// The state at the start of the procedure.
+    pub before: Option<Arc<ClusterState>>,
+    pub steps: Vec<Step>,
+    commands: usize,
+    /// The operator's commands that are not in the log yet, and when each was last submitted.
+    unanswered: Vec<(Command, Time)>,
+    late_copy: Option<Command>,
+    outage: Option<Outage>,
+}
+
+impl Scenario {
+    pub fn new(kind: &'static Kind, injection: Option<(Step, Injection)>) -> Scenario {
+        Scenario {
+            kinds: vec![kind],
+            injection,
+            before: None,
+            steps: Vec::new(),
+            commands: 0,
+            unanswered: Vec::new(),
+            late_copy: None,
+            outage: None,
+        }
+    }
+}
+
+impl World {
+    pub fn run_scenario(&mut self, scenario: Scenario) {
+        self.scenario = Some(scenario);
+        // This turns the random faults off.
+        self.healed = true;
+        self.boot();
+        self.after(START_AFTER, Event::Scenario);
+        self.last = FINISH_WITHIN;
+        self.run_events();
+    }
+
+    fn scenario(&mut self) -> &mut Scenario {
+        self.scenario.as_mut().expect("the run has a scenario")
+    }
+
+    pub fn poll_scenario(&mut self) {
+        self.after(POLL, Event::Scenario);
+        if self.scenario().before.is_none() {
+            return self.start_when_healthy();
+        }
+        self.play_operator();
+        self.cancel_stuck_restart();
+        self.watch_outage();
+        let scenario = self.scenario();
+        let idle = scenario.unanswered.is_empty() && scenario.outage.is_none();
+        if !idle || !self.why_not_whole().is_empty() {
+            self.checks.whole_at = None;
+        } else if let Some(command) = self.scenario().late_copy.take() {
+            // The last step has no successor.
+            self.commit_unobserved(&command);
+            self.checks.whole_at = None;
+        } else {
+            self.done = self.acknowledges_commits();
+        }
+    }
+
+    fn start_when_healthy(&mut self) {
+        let state = self.raft.newest().clone();
+        let Some(holder) = state.holder.filter(|_| self.why_not_whole().is_empty()) else {
+            return;
+        };
+        // A restore returns to this backup, and discards the commits of the next moment.
+        if self.copies.is_empty() {
+            self.copies.extend(self.nodes[index(holder)].server.data);
+            return;
+        }
+        self.scenario().before = Some(state);
+        let kind = self.scenario().kinds[0];
+        self.start_procedure(kind);
+    }
+
+    fn start_procedure(&mut self, kind: &Kind) {
+        self.note(|| format!("--- the operator starts: {}", kind.name));
+        if let Some(command) = (kind.start)(self) {
+            self.submit(command);
+        }
+    }
+
+    fn submit(&mut self, command: Command) {
+        let now = self.now;
+        self.scenario().unanswered.push((command.clone(), now));
+        self.operator(command);
+    }
+
+    fn play_operator(&mut self) {
+        for (command, since) in std::mem::take(&mut self.scenario().unanswered) {
+            if self.now - since >= RESUBMIT_AFTER {
+                self.submit(command);
+            } else {
+                self.scenario().unanswered.push((command, since));
+            }
+        }
+        if self.scenario().unanswered.is_empty() {
+            let (state, kinds) = (self.raft.newest().clone(), self.scenario().kinds.clone());
+            if let Some(command) = kinds.iter().find_map(|kind| (kind.attend)(self, &state)) {
+                self.submit(command);
+            }
+        }
+    }
+
+    /// Commits a command of the agent on `from`, with the injection if it is due. Returns whether the state accepted the
+    /// command; `None` if the command was lost.
+    pub fn commit_step(&mut self, from: usize, command: &Command) -> Option<bool> {
+        let Some(scenario) = self.scenario.as_mut().filter(|it| it.before.is_some()) else {
+            return Some(self.append(command).is_ok());
+        };
+        let number = scenario.commands;
+        scenario.commands += 1;
+        let due = scenario.injection.take_if(|(step, _)| step.number == number);
+        if let Some((step, _)) = &due {
+            assert_eq!(step.command, *command, "the run repeats the run without faults");
+            self.note(|| format!("--- injection at step {number}"));
+        }
+        let injection = due.map(|(_, injection)| injection);
+        match injection {
+            Some(Injection::CrashBefore) => {
+                self.crash_proposer(from);
+                return None;
+            }
+            Some(Injection::KillPrimaryBefore) => {
+                self.kill_primary();
+                // The command is lost if the primary's own agent has proposed it.
+                self.nodes[from].agent.as_ref()?;
+            }
+            _ => {}
+        }
+        let before = self.raft.newest().clone();
+        let accepted = self.append(command).is_ok();
+        let after = self.raft.newest().clone();
+        let scenario = self.scenario();
+        scenario.unanswered.retain(|(submitted, _)| submitted != command);
+        if accepted && before != after {
+            let command = command.clone();
+            scenario.steps.push(Step { number, command });
+            if let Some(copy) = scenario.late_copy.take() {
+                self.commit_unobserved(&copy);
+            }
+        }
+        match injection {
+            Some(Injection::CrashAfter) => self.crash_proposer(from),
+            Some(Injection::Repeat) => {
+                self.check_replay(command, &after);
+                self.commit_unobserved(command);
+            }
+            Some(Injection::RepeatLate) => self.scenario().late_copy = Some(command.clone()),
+            Some(Injection::KillPrimaryAfter) => self.kill_primary(),
+            Some(Injection::Start(kind)) => {
+                self.scenario().kinds.push(kind);
+                self.start_procedure(kind);
+            }
+            _ => {}
+        }
+        Some(accepted)
+    }
+
+    /// Commits a duplicate, for whose result no agent waits.
+    fn commit_unobserved(&mut self, command: &Command) {
+        let _ = self.append(command);
+    }
+
+    fn crash_proposer(&mut self, node: usize) {
+        let downtime = *self.rng.pick(&AGENT_DOWNTIMES);
+        self.crash_agent(node, downtime);
+    }
+
+    /// In a standby cluster, this kills the node that streams from the source cluster.
+    fn kill_primary(&mut self) {
+        let state = self.raft.newest().clone();
+        let node = index(
+            state
+                .holder
+                .or(state.creator)
+                .expect("the cluster is bootstrapped"),
+        );
+        self.kill_server(node);
+        self.guard_starts_anew(node);
+        self.stop_agent(node);
+        self.scenario().outage = Some(Outage {
+            node,
+            epoch: state.epoch,
+            since: self.now,
+            end_unknown: state.holder.is_some() && state.promotion.is_none(),
+        });
+    }
+
+    /// Keeps the killed primary down until the others serve clients, unless they cannot be expected to.
+    fn watch_outage(&mut self) {
+        let Some(outage) = self.scenario().outage.take() else {
+            return;
+        };
+        let (state, lasted) = (self.raft.newest(), self.now - outage.since);
+        let serves = state.promotion.is_some_and(|it| it.epoch > outage.epoch)
+            && state.holder != Some(id(outage.node))
+            && state.accepts_clients();
+        if lasted >= SHORTEST_OUTAGE && serves && !self.effects.pooler_paused {
+            self.tally
+                .count("the others served while the killed primary was down");
+        } else if lasted >= SHORTEST_OUTAGE && !serves && self.depends_on(&outage) {
+            self.tally.count("the cluster had to wait for the killed primary");
+        } else if lasted >= LONGEST_OUTAGE {
+            let why = self.why_not_whole();
+            let paused = self.effects.pooler_paused;
+            return self.violation(&format!(
+                "the majority does not serve clients (pooler paused: {paused}): {why}"
+            ));
+        } else {
+            self.scenario().outage = Some(outage);
+            return;
+        }
+        self.start_agent(outage.node);
+    }
+
+    /// Whether a failover would be unsafe, or the procedure needs the killed node.
+    fn depends_on(&self, outage: &Outage) -> bool {
+        let state = self.raft.newest();
+        let restores = &state.restores;
+        if let Some(running) = &restores.running {
+            return running.node == id(outage.node);
+        }
+        if state.holder != Some(id(outage.node)) {
+            return false;
+        }
+        let has_restored_data = |node: usize| {
+            let data = self.usable(node).filter(|_| node != outage.node);
+            data.is_some_and(|data| restores.counts(id(node), self.wal.position(data.place)))
+        };
+        !(0..self.nodes.len()).any(has_restored_data)
+            || (state.settings.sync_mode == SyncMode::Async && outage.end_unknown)
+            || !self.can_fail_over_from(outage.node)
+    }
+}

@@ -1,0 +1,147 @@
+//! Node tags: drawn at the start of a run, and changed by the operator during it.
+
+use crate::plan::Plan;
+use crate::raft::id;
+use crate::rng::Rng;
+use crate::world::World;
+use agent_core::cluster::{Command, KNOWN_TAGS, SyncMode, SyncSite};
+use agent_core::time::WallTime;
+use std::collections::BTreeSet;
+
+/// The longest delay outlasts the time that a failover may take.
+const DELAYS: [&str; 3] = ["400ms", "3s", "15s"];
+
+/// A tag that excludes a node from automatic promotion.
+fn exclusion(rng: &mut Rng) -> (&'static str, &'static str) {
+    match rng.below(5) {
+        0 | 1 => ("delay", *rng.pick(&DELAYS)),
+        2 | 3 => ("nofailover", "true"),
+        _ => ("failover_priority", "0"),
+    }
+}
+
+impl Plan {
+    pub fn draw_tags(&mut self, rng: &mut Rng) {
+        let data = self.data_nodes();
+        if data < 3 || !rng.chance(400) {
+            return;
+        }
+        let mut set = |node: usize, name: &str, value: &str| {
+            self.tags[node].insert(name.to_owned(), value.to_owned());
+        };
+        for node in 0..data {
+            if rng.chance(500) {
+                let priority = *rng.pick(&["1", "2", "3"]);
+                set(node, "failover_priority", priority);
+            }
+            if rng.chance(100) {
+                set(node, "noloadbalance", "true");
+            }
+            set(node, "site", if node % 2 == 0 { "east" } else { "west" });
+        }
+        let (one, other) = (rng.index(data), rng.index(data));
+        if rng.chance(400) {
+            set(one, "nosync", "true");
+        } else if one != other && rng.chance(600) {
+            set(one, "replicatefrom", &format!("n{}", other + 1));
+        }
+        for _ in 0..rng.below(3) {
+            let (name, value) = exclusion(rng);
+            set(rng.index(data), name, value);
+        }
+        if rng.chance(400) {
+            self.settings.sync_site = SyncSite::Other;
+        }
+    }
+}
+
+impl World {
+    /// Excludes a random data node from automatic promotion, or makes it eligible again.
+    pub fn retag(&mut self) {
+        let node = self.rng.index(self.plan.data_nodes());
+        if self.raft.newest().may_take_over(id(node)) {
+            let tag = exclusion(&mut self.rng);
+            self.set_tags(node, &[tag]);
+        } else {
+            self.make_eligible(node);
+        }
+    }
+
+    pub fn make_eligible(&mut self, node: usize) {
+        let tags = [
+            ("nofailover", "false"),
+            ("delay", "0"),
+            ("failover_priority", "1"),
+        ];
+        self.set_tags(node, &tags);
+    }
+
+    fn set_tags(&mut self, node: usize, tags: &[(&str, &str)]) {
+        let tags = tags
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), Some((*value).to_owned())));
+        let command = Command::TagMember {
+            request: self.request(),
+            node: id(node),
+            tags: tags.collect(),
+            at: WallTime(0),
+        };
+        self.operator(command);
+    }
+
+    /// The data nodes that tags exclude from automatic promotion.
+    pub fn ineligible_nodes(&self) -> Vec<usize> {
+        let state = self.raft.newest();
+        (0..self.plan.data_nodes())
+            .filter(|node| !state.may_take_over(id(*node)))
+            .collect()
+    }
+
+    /// Whether the configuration and the remaining data allow an automatic failover from `failed` to a primary that
+    /// acknowledges commits.
+    pub fn can_fail_over_from(&self, failed: usize) -> bool {
+        let state = self.raft.newest();
+        let mut excluded = self.ineligible_nodes();
+        excluded.push(failed);
+        let others = || (0..self.plan.data_nodes()).filter(|node| *node != failed);
+        let candidates = || others().filter(|node| !excluded.contains(node));
+        match state.settings.sync_mode {
+            SyncMode::Quorum => self.can_do_without(&excluded),
+            SyncMode::Strict => {
+                let has_standbys = |primary: usize| {
+                    let confirms = |node: &usize| {
+                        *node != primary
+                            && state.may_be_waited_for(id(*node))
+                            && state.delay_ms(id(*node)) == 0
+                    };
+                    others().filter(confirms).count() >= state.standbys_wanted() as usize
+                };
+                self.can_do_without(&excluded) && candidates().all(has_standbys)
+            }
+            SyncMode::Async => candidates().any(|node| {
+                let places = self.usable(node).zip(self.nodes[failed].server.place());
+                places.is_some_and(|(data, end)| {
+                    self.wal.missing(data.place, end) <= state.settings.max_lag_bytes
+                })
+            }),
+        }
+    }
+}
+
+#[test]
+fn the_seeds_use_every_tag_with_replay_lag_in_every_mode() {
+    let mut seen = BTreeSet::new();
+    for seed in 0..1_000 {
+        let plan = World::new(seed, None, false).plan;
+        if plan.replay_lag.iter().any(|lag| *lag > 0) {
+            let names = plan.tags.iter().flat_map(|tags| tags.keys());
+            seen.extend(names.map(|name| (format!("{:?}", plan.settings.sync_mode), name.clone())));
+        }
+    }
+    for mode in [SyncMode::Async, SyncMode::Quorum, SyncMode::Strict] {
+        for tag in &KNOWN_TAGS {
+            let wanted = (format!("{mode:?}"), tag.name.to_owned());
+            assert!(seen.contains(&wanted), "no seed has {wanted:?}");
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Models of the agent's tasks that run next to its node loop, and of the I/O that procedures need. Each module names the
+//! code in `agent/src` that it mirrors.
+
+mod passwords;
+mod pooler;
+mod reinit;
+mod restore;
+mod rollout;
+mod scheduled_jobs;
+mod site;
+mod switchover;
+mod upgrade;
+
+pub use restore::RestoreMark;
+pub use site::SOURCE;
+pub use upgrade::Conversion;
+
+use crate::clock::MS;
+use crate::event::Timer;
+use crate::postgres::Run;
+use crate::raft::id;
+use crate::world::World;
+use agent_core::cluster::{ClusterState, Command, MemberKind, RestorePhase};
+use agent_core::ids::Epoch;
+
+/// A fault that an agent once had, or could have. The generic procedure tests must find each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Defect {
+    /// An agent resumes only the pooler pauses in its own memory.
+    PauseRecordsIgnored,
+    /// A new primary sets the replication password only after its first commit.
+    PasswordAfterFirstCommit,
+    /// A standby ignores the setting that rejects clients after a cutover, also when it is promoted.
+    PromotionAdmitsClients,
+}
+
+/// The memory of one agent's tasks. A crash discards it.
+#[derive(Debug, Default)]
+pub struct Tasks {
+    poll_pending: bool,
+    preparer: Option<switchover::Preparer>,
+    pooler: pooler::Client,
+    passwords: passwords::Task,
+    rollout: Option<rollout::Confirmation>,
+    jobs: scheduled_jobs::Runner,
+    upgrade: upgrade::Executor,
+}
+
+/// The state that tasks change outside the agents.
+#[derive(Debug, Default)]
+pub struct Effects {
+    pub pooler_paused: bool,
+    roles: passwords::Roles,
+    ledger: rollout::Ledger,
+    backups: scheduled_jobs::Repository,
+    source: Option<site::SourceCluster>,
+    new_cluster: upgrade::NewCluster,
+}
+
+impl World {
+    pub fn run_tasks(&mut self, node: usize) {
+        if !self.plan.tasks || self.nodes[node].old {
+            return;
+        }
+        let state = self.state(node);
+        self.run_upgrade(node, &state);
+        if self.nodes[node].kind == MemberKind::Data {
+            self.run_preparer(node, &state);
+            self.resume_pooler(node, &state);
+            self.apply_passwords(node, &state);
+            self.run_rollout(node, &state);
+            self.run_scheduled_jobs(node, &state);
+        }
+    }
+
+    fn tasks(&mut self, node: usize) -> &mut Tasks {
+        &mut self.agent(node).tasks
+    }
+
+    /// Runs the tasks again sooner than the node loop would.
+    fn poll_soon(&mut self, node: usize) {
+        if !std::mem::replace(&mut self.tasks(node).poll_pending, true) {
+            self.agent_after(node, 20 * MS, Timer::Tasks);
+        }
+    }
+
+    pub fn poll_tasks(&mut self, node: usize) {
+        self.tasks(node).poll_pending = false;
+        self.run_tasks(node);
+    }
+
+    /// Passes the result of a proposal to the task that waits for it. A timeout counts as not accepted.
+    pub fn task_proposal_ended(&mut self, node: usize, command: &Command, accepted: bool) {
+        match command {
+            Command::RecordPoolerPause { pause: Some(_), .. } => self.pause_recorded(node, accepted),
+            Command::Duty(change) => self.job_change_ended(node, change, accepted),
+            _ => {}
+        }
+    }
+
+    /// The epoch in which this node's server accepts writes, as far as its agent knows.
+    fn writable_epoch(&self, node: usize) -> Option<Epoch> {
+        let agent = self.nodes[node].agent.as_ref()?;
+        let lease = agent.holder.as_ref()?;
+        let serves = lease.valid(self.reading(node)) && self.nodes[node].server.run == Run::Primary;
+        agent
+            .memory
+            .gate
+            .filter(|epoch| serves && *epoch == lease.epoch())
+    }
+
+    /// Checks and effects of a committed command.
+    pub fn procedure_entry(&mut self, before: &ClusterState, after: &ClusterState) {
+        self.track_source_cluster(before, after);
+        self.check_rollout_entry(before, after);
+    }
+
+    /// The first procedure that has not ended, or whose effects are not complete.
+    pub fn unfinished_procedure(&self) -> Option<String> {
+        let state = self.raft.newest();
+        let rollout = state.rollouts.current.as_ref();
+        let restore = state.restores.running.as_ref().map(|running| running.phase);
+        let unfinished = [
+            ("a scheduled switchover", state.planned_switchover.is_some()),
+            ("a restart", state.restart.is_some()),
+            ("a restore", restore.is_some()),
+            ("an upgrade", state.upgrade.is_some()),
+            ("a site change", state.following.is_some()),
+            ("a rollout", rollout.is_some_and(|it| !it.phase.ended())),
+            (
+                "the verification of a rollout",
+                !self.rollout_is_in_the_database(),
+            ),
+            ("a scheduled job", !state.duties.running.is_empty()),
+            ("a requested job", !state.duties.ordered.is_empty()),
+            ("a password rotation", !self.passwords_are_in_effect()),
+            ("a reinitialization", self.reinit_is_requested()),
+            (
+                "the cleanup of a restore",
+                self.nodes.iter().any(|it| it.disk.restore.is_some()),
+            ),
+            ("a pooler pause", self.effects.pooler_paused),
+            ("the record of a pooler pause", !state.pooler_pauses.is_empty()),
+        ];
+        let (name, _) = unfinished.into_iter().find(|(_, unfinished)| *unfinished)?;
+        let phase = restore.map(RestorePhase::name);
+        let phase = phase.or(state.upgrade.as_ref().map(|upgrade| upgrade.phase.name()));
+        Some(format!("{name} has not ended {}", phase.unwrap_or_default()))
+    }
+
+    /// Records an event, as `driver::perform::note` does.
+    fn propose_note(&mut self, node: usize, kind: &str) {
+        let command = Command::Note {
+            kind: kind.to_owned(),
+            text: self.state(node).name_of(id(node)),
+            at: self.wall(),
+        };
+        self.propose(node, command);
+    }
+}

@@ -1,0 +1,94 @@
+//! The replication password (`driver/passwords.rs`, `driver/promoting.rs`). A server accepts the password of the last
+//! `ALTER ROLE` that it has replayed. A standby logs in with the password in its configuration.
+
+use super::Defect;
+use crate::clock::{MS, Time};
+use crate::postgres::Run;
+use crate::raft::index;
+use crate::wal::Place;
+use crate::world::World;
+use agent_core::cluster::{ClusterState, Command, Secrets};
+use agent_core::ids::Epoch;
+use agent_core::redact::Secret;
+
+/// A new primary sets the password if its first commit takes this long.
+const ROLES_AFTER: Time = 500 * MS;
+
+/// Every `ALTER ROLE`, on any timeline, oldest first.
+#[derive(Debug, Default)]
+pub struct Roles(Vec<(Place, Secret)>);
+
+#[derive(Debug, Default)]
+pub struct Task {
+    known: Option<Secret>,
+    first_commit_since: Option<Time>,
+    /// The epoch after whose first commit this agent has set the password.
+    ensured: Option<Epoch>,
+}
+
+impl World {
+    pub fn rotation(&mut self) -> Command {
+        let request = self.request();
+        let password = Secret::from(format!("password-{}", request.0));
+        Command::ChangeSecrets {
+            request,
+            secrets: Secrets {
+                replication_password: password.clone(),
+                rewind_password: password,
+            },
+            at: self.wall(),
+        }
+    }
+
+    pub fn accepts_password(&self, node: usize, password: &Secret) -> bool {
+        let mut changes = self.effects.roles.0.iter().rev();
+        let replayed = self.nodes[node].server.place().map(|place| Place {
+            lsn: self.replay_lsn(node),
+            ..place
+        });
+        match changes.find(|(at, _)| replayed.is_some_and(|replayed| self.wal.contains(replayed, *at))) {
+            Some((_, current)) => current == password,
+            None => *password == Secret::default(),
+        }
+    }
+
+    pub(super) fn apply_passwords(&mut self, node: usize, state: &ClusterState) {
+        let (now, wanted) = (self.now, &state.secrets.replication_password);
+        let server = &self.nodes[node].server;
+        if server.hung_until > now || self.agent(node).job.is_some() {
+            return;
+        }
+        let agent = self.agent(node);
+        let (gate, opening) = (agent.memory.gate, agent.opening.is_some());
+        let task = &mut agent.tasks.passwords;
+        let changed = task
+            .known
+            .replace(wanted.clone())
+            .is_some_and(|known| known != *wanted);
+        task.first_commit_since = task.first_commit_since.or(Some(now)).filter(|_| opening);
+        let slow = task
+            .first_commit_since
+            .is_some_and(|since| now - since >= ROLES_AFTER);
+        let opened = std::mem::replace(&mut task.ensured, gate) != gate;
+        let slow = slow && self.plan.defect != Some(Defect::PasswordAfterFirstCommit);
+        if changed {
+            self.nodes[node].server.set_password(wanted);
+        }
+        let primary = self.nodes[node].server.run == Run::Primary;
+        if (changed || slow || opened) && primary && !self.accepts_password(node, wanted) {
+            self.tally.count("a primary changed the replication password");
+            let place = self.commit_locally(node);
+            self.effects.roles.0.push((place, wanted.clone()));
+        }
+    }
+
+    pub(super) fn passwords_are_in_effect(&self) -> bool {
+        let state = self.raft.newest();
+        let wanted = &state.secrets.replication_password;
+        let configured = |node: usize| self.nodes[node].server.options.password == *wanted;
+        state
+            .holder
+            .is_some_and(|holder| self.accepts_password(index(holder), wanted))
+            && (0..self.plan.data_nodes()).all(configured)
+    }
+}

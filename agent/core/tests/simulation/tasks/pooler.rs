@@ -1,0 +1,128 @@
+//! One PgBouncer with one database, which every data node's agent controls (`neighbours/pgbouncer`).
+
+use super::Defect;
+use crate::raft::id;
+use crate::world::World;
+use agent_core::cluster::{ClusterState, Command, POOLER_PAUSE_LEVEL, PoolerPause};
+use agent_core::ids::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The procedure that holds the pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    Switchover,
+    Upgrade,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pause {
+    Pending,
+    Held,
+    Failed,
+}
+
+#[derive(Debug, Default)]
+pub struct Client {
+    hold: Option<(Owner, Pause)>,
+    /// This agent has paused the database, or is about to.
+    paused: bool,
+    /// The records for which this agent has resumed the database.
+    resumed: BTreeMap<NodeId, PoolerPause>,
+    /// The last `Upgrade::new_turn` in which the new cluster accepted clients.
+    pub new_cluster_serves: Option<u64>,
+}
+
+fn names_the_database(pause: &PoolerPause) -> bool {
+    pause.databases.values().any(|names| !names.is_empty())
+}
+
+impl World {
+    fn is_recording(&mut self, node: usize) -> bool {
+        let mut proposals = self.agent(node).proposals.iter();
+        proposals.any(|(_, command)| matches!(command, Command::RecordPoolerPause { .. }))
+    }
+
+    /// Starts the pause, or returns its progress. The owner must call `release_pooler` afterward.
+    pub(super) fn pause_pooler(&mut self, node: usize, owner: Owner, state: &ClusterState) -> Pause {
+        // The whole-pooler pause of released agents is not modeled.
+        if state.level < POOLER_PAUSE_LEVEL {
+            return Pause::Held;
+        }
+        let hold = self.tasks(node).pooler.hold;
+        match hold {
+            Some((holder, pause)) if holder == owner => return pause,
+            Some(_) => return Pause::Pending,
+            None if self.is_recording(node) => return Pause::Pending,
+            None => {}
+        }
+        // The agent takes a pause without a record for an operator's, and leaves it alone.
+        let ours = !self.effects.pooler_paused || state.pooler_pauses.values().any(names_the_database);
+        let client = &mut self.tasks(node).pooler;
+        client.paused |= ours;
+        client.hold = Some((owner, Pause::Pending));
+        let names: BTreeSet<String> = client.paused.then(|| "app".to_owned()).into_iter().collect();
+        let pause = Some(PoolerPause {
+            epoch: state.epoch,
+            databases: BTreeMap::from([("pooler:6432".to_owned(), names)]),
+        });
+        self.propose(
+            node,
+            Command::RecordPoolerPause {
+                node: id(node),
+                pause,
+            },
+        );
+        Pause::Pending
+    }
+
+    pub(super) fn pause_recorded(&mut self, node: usize, accepted: bool) {
+        let client = &mut self.tasks(node).pooler;
+        let Some((_, pause)) = &mut client.hold else {
+            return;
+        };
+        *pause = if accepted { Pause::Held } else { Pause::Failed };
+        if accepted && client.paused {
+            client.resumed.remove(&id(node));
+            self.effects.pooler_paused = true;
+            self.tally.count("a pooler was paused");
+            self.note(|| format!("n{} pauses the pooler", node + 1));
+        }
+    }
+
+    pub(super) fn release_pooler(&mut self, node: usize, owner: Owner) {
+        self.tasks(node)
+            .pooler
+            .hold
+            .take_if(|(holder, _)| *holder == owner);
+    }
+
+    pub(super) fn resume_pooler(&mut self, node: usize, state: &ClusterState) {
+        let recording = self.is_recording(node);
+        let client = &mut self.tasks(node).pooler;
+        let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
+            upgrade.new_side().refused.is_none() && client.new_cluster_serves == Some(upgrade.new_turn)
+        });
+        if recording || client.hold.is_some() || !(state.accepts_clients() || moved) {
+            return;
+        }
+        let pauses = || state.pooler_pauses_for(id(node));
+        let recorded = pauses()
+            .any(|(owner, pause)| names_the_database(pause) && client.resumed.get(&owner) != Some(pause));
+        client.resumed = pauses().map(|(owner, pause)| (owner, pause.clone())).collect();
+        if std::mem::take(&mut client.paused)
+            || (recorded && self.plan.defect != Some(Defect::PauseRecordsIgnored))
+        {
+            self.effects.pooler_paused = false;
+            self.note(|| format!("n{} resumes the pooler", node + 1));
+        }
+        if state.pooler_pauses.contains_key(&id(node)) {
+            self.propose(
+                node,
+                Command::RecordPoolerPause {
+                    node: id(node),
+                    pause: None,
+                },
+            );
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The data directory during an in-place restore (`driver/restoring.rs`). The recovery target is the end of a backup.
+
+use crate::postgres::Data;
+use crate::wal::Place;
+use crate::world::World;
+use agent_core::cluster::RestoreTarget;
+use agent_core::decide::node::RestoredData;
+use agent_core::ids::RequestId;
+
+/// The agent's file `restored-in-place.json`.
+#[derive(Debug, Clone)]
+pub struct RestoreMark {
+    pub data: RestoredData,
+    /// The data directory from before the restore.
+    aside: Option<Data>,
+}
+
+impl World {
+    fn set_restore_mark(&mut self, node: usize, mark: Option<RestoreMark>) {
+        self.agent(node).memory.restored = mark.as_ref().map(|mark| mark.data.clone());
+        self.nodes[node].disk.restore = mark;
+    }
+
+    pub fn begin_restore(&mut self, node: usize, id: &RequestId, round: u32, target: &RestoreTarget) {
+        self.kill_server(node);
+        let current = self.nodes[node].server.data.take();
+        let before = self.nodes[node].disk.restore.take();
+        let aside = before
+            .filter(|mark| mark.data.id == *id)
+            .map_or(current, |mark| mark.aside);
+        self.lost.extend(current.map(|data| (node, data)));
+        let data = RestoredData {
+            id: id.clone(),
+            round,
+            ready: false,
+            backup: target
+                .backup
+                .clone()
+                .expect("the simulated operator names a backup"),
+        };
+        self.set_restore_mark(node, Some(RestoreMark { data, aside }));
+        self.forget_lineage(node);
+    }
+
+    pub fn finish_restore(&mut self, node: usize) {
+        let mut mark = self.nodes[node]
+            .disk
+            .restore
+            .clone()
+            .expect("the restore has begun");
+        let backup = self.restored(&mark.data.backup).expect("the backup exists");
+        let id = self.new_data(node);
+        self.nodes[node].server.data = Some(Data { id, ..backup });
+        mark.data.ready = true;
+        self.set_restore_mark(node, Some(mark));
+    }
+
+    pub fn put_back(&mut self, node: usize) {
+        if let Some(mark) = self.nodes[node].disk.restore.take() {
+            self.nodes[node].server.data = mark.aside;
+        }
+        self.set_restore_mark(node, None);
+    }
+
+    pub fn keep_restored(&mut self, node: usize) {
+        self.set_restore_mark(node, None);
+    }
+
+    /// Whether the server was started with a recovery target, at which its replay pauses.
+    pub fn is_at_recovery_target(&self, node: usize) -> bool {
+        self.nodes[node]
+            .disk
+            .restore
+            .as_ref()
+            .is_some_and(|mark| mark.data.ready)
+    }
+
+    pub fn may_report_position(&self, node: usize) -> bool {
+        let mark = self.nodes[node].disk.restore.as_ref();
+        mark.is_none_or(|mark| mark.data.may_report_position(&self.state(node)))
+    }
+
+    pub fn recovery_target(&self, target: &RestoreTarget) -> Option<Place> {
+        Some(self.restored(target.backup.as_ref()?)?.place)
+    }
+}

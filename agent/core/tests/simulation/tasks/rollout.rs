@@ -1,0 +1,193 @@
+//! The rollout executor (`rollout/executor.rs`). Each step is one transaction that also writes its ledger row.
+
+use crate::clock::{MS, Time};
+use crate::postgres::Who;
+use crate::raft::{id, index};
+use crate::wal::Place;
+use crate::world::World;
+use agent_core::cluster::{
+    ClusterState, Command, Rollout, RolloutAct, RolloutPhase, RolloutPlan, RolloutStep, StepReport,
+};
+use agent_core::ids::{Epoch, RequestId};
+use agent_core::rollout::{Move, next_move};
+
+/// The shortest time between the start of a step and its report.
+const STEP: Time = 200 * MS;
+
+/// Every change of a ledger row, on any timeline, oldest first.
+#[derive(Debug, Default)]
+pub struct Ledger(Vec<Row>);
+
+#[derive(Debug)]
+struct Row {
+    rollout: RequestId,
+    step: u32,
+    place: Place,
+    /// False if the transaction reverted the step.
+    applied: bool,
+}
+
+/// A commit that must be acknowledged before the executor reports its step as done.
+#[derive(Debug)]
+pub struct Confirmation {
+    /// The rollout, the epoch, the step, and whether it is applied or reverted.
+    of: (RequestId, Epoch, u32, bool),
+    until: Time,
+    lsn: u64,
+    server_life: u64,
+}
+
+impl World {
+    pub fn new_rollout(&mut self) -> Command {
+        let step = |column: &str| RolloutStep {
+            sql: vec![format!("ALTER TABLE t ADD {column} int")],
+            undo: vec![format!("ALTER TABLE t DROP {column}")],
+            ..RolloutStep::default()
+        };
+        let plan = RolloutPlan {
+            steps: vec![step("a"), step("b")],
+            ..RolloutPlan::default()
+        };
+        Command::Rollout {
+            request: Some(self.request()),
+            act: Box::new(RolloutAct::Start { plan }),
+            at: self.wall(),
+        }
+    }
+
+    pub fn step_is_applied(&self, node: usize, rollout: &Rollout, step: u32) -> bool {
+        let end = self.nodes[node].server.place();
+        let rows = self.effects.ledger.0.iter().rev();
+        let mut rows = rows.filter(|row| row.rollout == rollout.id && row.step == step);
+        rows.find(|row| end.is_some_and(|end| self.wal.contains(end, row.place)))
+            .is_some_and(|row| row.applied)
+    }
+
+    /// The number of consecutive steps that are in the database of `node`.
+    fn applied_steps(&self, node: usize, rollout: &Rollout) -> u32 {
+        (0..)
+            .find(|step| !self.step_is_applied(node, rollout, *step))
+            .expect("a rollout has few steps")
+    }
+
+    pub(super) fn run_rollout(&mut self, node: usize, state: &ClusterState) {
+        let Some(rollout) = &state.rollouts.current else {
+            return;
+        };
+        if self.nodes[node].server.hung_until > self.now {
+            return;
+        }
+        let next = next_move(state, id(node), self.writable_epoch(node));
+        let (id, epoch) = (rollout.id.clone(), state.epoch);
+        let act = match next {
+            Move::Rest => return,
+            Move::Verify => RolloutAct::Verified {
+                id,
+                epoch,
+                kept: self.applied_steps(node, rollout).min(rollout.next()),
+                taken_back: false,
+            },
+            Move::Intend(step) => RolloutAct::Intend {
+                id,
+                step,
+                epoch,
+                node: crate::raft::id(node),
+            },
+            Move::CleanUp(step) if !self.step_is_applied(node, rollout, step) => RolloutAct::Cleaned {
+                id,
+                step,
+                epoch,
+                left: String::new(),
+            },
+            Move::Carry(step) | Move::CleanUp(step) | Move::Undo(step) => {
+                let applied = next != Move::Undo(step);
+                let report = StepReport::default();
+                match self.write_step(node, rollout, epoch, step, applied) {
+                    false => return self.poll_soon(node),
+                    true if applied => RolloutAct::Done {
+                        id,
+                        step,
+                        epoch,
+                        report,
+                    },
+                    true => RolloutAct::Undone { id, step, epoch },
+                }
+            }
+            Move::Finish => RolloutAct::Finished {
+                id,
+                epoch,
+                fingerprint: String::new(),
+            },
+            Move::EndAbort => RolloutAct::Aborted {
+                id,
+                epoch,
+                message: String::new(),
+            },
+        };
+        let command = Command::Rollout {
+            request: None,
+            act: Box::new(act),
+            at: self.wall(),
+        };
+        self.propose(node, command);
+    }
+
+    /// Executes or reverts a step, unless the ledger shows that this was done. Returns whether the synchronous standbys
+    /// have confirmed the change.
+    fn write_step(&mut self, node: usize, rollout: &Rollout, epoch: Epoch, step: u32, applied: bool) -> bool {
+        let (of, server_life) = (
+            (rollout.id.clone(), epoch, step, applied),
+            self.nodes[node].server.life,
+        );
+        let waiting = self.tasks(node).rollout.as_ref();
+        let waiting = waiting.filter(|it| it.of == of && it.server_life == server_life);
+        if let Some((lsn, until)) = waiting.map(|it| (it.lsn, it.until)) {
+            let mut commits = self.nodes[node].server.waiting.iter();
+            return self.now >= until && !commits.any(|commit| commit.place.lsn == lsn);
+        }
+        let repeated = self.step_is_applied(node, rollout, step) == applied;
+        if let Some(place) = self.commit(node, 100, Who::Client) {
+            if !repeated {
+                self.tally.count("a rollout step was executed");
+                self.effects.ledger.0.push(Row {
+                    rollout: rollout.id.clone(),
+                    step,
+                    place,
+                    applied,
+                });
+            }
+            self.tasks(node).rollout = Some(Confirmation {
+                of,
+                until: self.now + STEP,
+                lsn: place.lsn,
+                server_life,
+            });
+        }
+        false
+    }
+
+    /// Whether the primary has every step of a rollout that is reported as done.
+    pub(super) fn rollout_is_in_the_database(&self) -> bool {
+        let state = self.raft.newest();
+        let done = state.rollouts.current.as_ref();
+        match (
+            done.filter(|rollout| rollout.phase == RolloutPhase::Done),
+            state.holder,
+        ) {
+            (Some(rollout), Some(holder)) => self.applied_steps(index(holder), rollout) == rollout.next(),
+            _ => true,
+        }
+    }
+
+    /// An operator may restore the cluster to undo a schema change. A rollout that had completed must not run again.
+    pub(super) fn check_rollout_entry(&mut self, before: &ClusterState, after: &ClusterState) {
+        let (Some(was), Some(is)) = (&before.rollouts.current, &after.rollouts.current) else {
+            return;
+        };
+        let reopened =
+            was.id == is.id && was.phase == RolloutPhase::Done && is.phase == RolloutPhase::Running;
+        if reopened && after.restores.line.is_some_and(|line| was.verified < line.epoch) {
+            self.violation("a completed rollout runs again after a restore has discarded its steps");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The primary's preparation of a switchover: checkpoint, rehearsal and pooler pause (`driver/switchover.rs`).
+
+use super::pooler::{Owner, Pause};
+use crate::clock::{MS, Time};
+use crate::postgres::Run;
+use crate::world::World;
+use agent_core::cluster::{ClusterState, Command, Switchover};
+use agent_core::decide::cluster::switchover_checks;
+use agent_core::ids::{NodeId, RequestId};
+use agent_core::view::{Preparation, Server};
+
+const QUICK: Time = 1_000 * MS;
+const DEADLINE_PER_PAUSE: Time = 6;
+const PAUSE_TIMEOUT: Time = 5_000 * MS;
+
+#[derive(Debug, Clone, Copy)]
+enum Stage {
+    Checkpoint { began: Time, until: Time },
+    Replay { began: Time, mark: u64 },
+    Pause,
+    Confirm { since: Time },
+    Abort(&'static str),
+}
+
+#[derive(Debug)]
+pub struct Preparer {
+    switchover: Switchover,
+    stage: Stage,
+    /// The end of the first checkpoint, from which the deadline counts.
+    rehearsing_since: Option<Time>,
+    /// The duration of the previous rehearsal.
+    previous: Option<Time>,
+}
+
+impl World {
+    pub fn prepare_switchover(&mut self, node: usize, request: &RequestId) {
+        let switchover = self.state(node).switchover.clone();
+        let idle = self.tasks(node).preparer.is_none();
+        let Some(switchover) = switchover.filter(|running| idle && running.request == *request) else {
+            return;
+        };
+        let stage = self.begin_checkpoint();
+        self.tasks(node).preparer = Some(Preparer {
+            switchover,
+            stage,
+            rehearsing_since: None,
+            previous: None,
+        });
+        self.report(node);
+        self.poll_soon(node);
+    }
+
+    pub fn preparation(&self, node: usize) -> Option<Preparation> {
+        let preparer = self.nodes[node].agent.as_ref()?.tasks.preparer.as_ref()?;
+        Some(Preparation {
+            request: preparer.switchover.request.clone(),
+            checkpointing: preparer.rehearsing_since.is_none(),
+            obstacle: "the primary is preparing the switchover".to_owned(),
+        })
+    }
+
+    fn begin_checkpoint(&mut self) -> Stage {
+        Stage::Checkpoint {
+            began: self.now,
+            until: self.now + self.takes(10 * MS, self.plan.longest_checkpoint),
+        }
+    }
+
+    pub(super) fn run_preparer(&mut self, node: usize, state: &ClusterState) {
+        let Some(mut preparer) = self.tasks(node).preparer.take() else {
+            return;
+        };
+        // Nothing interrupts a pause that has begun.
+        let current = state.switchover.as_ref() == Some(&preparer.switchover);
+        if !current && !matches!(preparer.stage, Stage::Pause) {
+            self.release_pooler(node, Owner::Switchover);
+            return;
+        }
+        preparer.stage = self.next_stage(node, state, &mut preparer);
+        let ready = matches!(preparer.stage, Stage::Confirm { since } if since == self.now);
+        self.tasks(node).preparer = Some(preparer);
+        if ready {
+            self.report(node);
+        }
+        self.poll_soon(node);
+    }
+
+    fn next_stage(&mut self, node: usize, state: &ClusterState, preparer: &mut Preparer) -> Stage {
+        let (now, server) = (self.now, &self.nodes[node].server);
+        let deadline = state.settings.switchover_deadline_ms * MS;
+        let late = preparer
+            .rehearsing_since
+            .is_some_and(|since| now - since >= deadline);
+        let request = preparer.switchover.request.clone();
+        match preparer.stage {
+            Stage::Checkpoint { .. } if server.run != Run::Primary => Stage::Abort("the checkpoint failed"),
+            Stage::Checkpoint { began, until } if now >= until.max(server.hung_until) => {
+                preparer.rehearsing_since.get_or_insert(now);
+                let mark = server.place().map_or(0, |place| place.lsn);
+                Stage::Replay { began, mark }
+            }
+            Stage::Replay { began, mark }
+                if self.target_is_ready(node, state, &preparer.switchover, mark) =>
+            {
+                let took = now - began;
+                let previous = preparer.previous.replace(took);
+                let steady =
+                    took <= deadline / DEADLINE_PER_PAUSE && previous.is_some_and(|it| took * 2 > it);
+                if took <= QUICK || steady || preparer.switchover.from == preparer.switchover.to {
+                    Stage::Pause
+                } else if late {
+                    Stage::Abort("writes would stop for too long")
+                } else {
+                    self.begin_checkpoint()
+                }
+            }
+            Stage::Replay { .. } if late => Stage::Abort("the target is not ready"),
+            Stage::Pause => match self.pause_pooler(node, Owner::Switchover, state) {
+                Pause::Pending => Stage::Pause,
+                Pause::Failed => Stage::Abort("could not pause client connections"),
+                Pause::Held => {
+                    self.agent(node).memory.checkpoint_for = Some(request);
+                    Stage::Confirm { since: now }
+                }
+            },
+            Stage::Confirm { since } if now - since >= PAUSE_TIMEOUT => {
+                self.agent(node).memory.checkpoint_for = None;
+                Stage::Abort("the coordinator did not confirm that the target is ready")
+            }
+            Stage::Abort(why) => {
+                self.release_pooler(node, Owner::Switchover);
+                let command = Command::EndSwitchover {
+                    request,
+                    why: why.to_owned(),
+                    at: self.wall(),
+                };
+                self.propose(node, command);
+                preparer.stage
+            }
+            waiting => waiting,
+        }
+    }
+
+    /// Whether the target could take over at `mark` immediately.
+    fn target_is_ready(
+        &mut self,
+        node: usize,
+        state: &ClusterState,
+        switchover: &Switchover,
+        mark: u64,
+    ) -> bool {
+        let Switchover { from, to, .. } = *switchover;
+        let now = self.nodes[node].clock.mono(self.now);
+        let checks = switchover_checks(state, &self.agent(node).reports, now, from, to);
+        let passed = checks.iter().all(|check| check.open);
+        if !passed || from == to {
+            return passed;
+        }
+        let Server::Primary(primary) = self.observe(node).server else {
+            return false;
+        };
+        let has_replayed = |member: &NodeId| {
+            let mut senders = primary.standbys.iter();
+            senders.any(|it| it.replay.0 >= mark && state.follower(*member, &it.application_name).is_some())
+        };
+        let enough = state
+            .sync_rule()
+            .is_none_or(|rule| rule.members.iter().filter(|it| has_replayed(it)).count() >= rule.k as usize);
+        has_replayed(&to) && enough
+    }
+}

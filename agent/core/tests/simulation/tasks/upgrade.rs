@@ -1,0 +1,248 @@
+//! The executor of a major upgrade (`upgrade/executor.rs`, `sides.rs`, `in_place.rs` and `new_side.rs`).
+//!
+//! Of the new cluster, only one fact is modeled: whether it accepts clients. Logical replication is not modeled, and
+//! `pg_upgrade` copies the files.
+
+use super::pooler::{Owner, Pause};
+use crate::clock::{MS, Time};
+use crate::postgres::Run;
+use crate::raft::id;
+use crate::world::World;
+use agent_core::cluster::{ClusterState, Command, Upgrade, UpgradeAct, UpgradeOrder, UpgradePhase};
+use agent_core::ids::{Epoch, NodeId, RequestId};
+use std::collections::BTreeSet;
+
+const CUTOVER_WITHIN: Time = 5_000 * MS;
+const PG_UPGRADE: Time = 500 * MS;
+
+/// The new version's data directory on one node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Conversion {
+    #[default]
+    Missing,
+    Empty,
+    Partial,
+    Complete,
+}
+
+#[derive(Debug, Default)]
+pub struct NewCluster {
+    upgrade: RequestId,
+    /// The number of the last accepted change of client access.
+    turn: u64,
+    serves: bool,
+    stopped: BTreeSet<NodeId>,
+}
+
+#[derive(Debug, Default)]
+pub struct Executor {
+    stage: Stage,
+    stopping_since: Option<Time>,
+}
+
+/// The epoch and the turn of client access on which a step is based.
+type Basis = (Epoch, u64);
+
+#[derive(Debug, Clone, Copy, Default)]
+enum Stage {
+    #[default]
+    Idle,
+    Pausing(UpgradePhase, Basis),
+    Entering(UpgradePhase, Epoch, Time),
+    MovingClients(UpgradePhase, Basis, Time),
+    Converting(Time),
+}
+
+impl World {
+    fn propose_upgrade(&mut self, node: usize, act: UpgradeAct) {
+        let command = Command::Upgrade {
+            request: None,
+            act: Box::new(act),
+            at: self.wall(),
+        };
+        self.propose(node, command);
+    }
+
+    fn reach(&mut self, node: usize, upgrade: &Upgrade, (epoch, turn): Basis, phase: UpgradePhase) {
+        let id = upgrade.id.clone();
+        self.propose_upgrade(
+            node,
+            UpgradeAct::Reach {
+                id,
+                epoch,
+                turn,
+                phase,
+            },
+        );
+    }
+
+    fn drop_upgrade_order(&mut self, node: usize, upgrade: &Upgrade, why: &str) {
+        let act = UpgradeAct::Note {
+            id: upgrade.id.clone(),
+            text: why.to_owned(),
+            order_dropped: true,
+            pause_ms: None,
+        };
+        self.propose_upgrade(node, act);
+    }
+
+    pub(super) fn run_upgrade(&mut self, node: usize, state: &ClusterState) {
+        let Some(upgrade) = &state.upgrade else {
+            self.tasks(node).upgrade = Executor::default();
+            self.nodes[node].disk.conversion = Conversion::Missing;
+            return self.release_pooler(node, Owner::Upgrade);
+        };
+        if upgrade.transfer.is_some() && upgrade.phase == UpgradePhase::RollingBack {
+            self.stop_new_agent(node, state, upgrade);
+        }
+        let stage = self.tasks(node).upgrade.stage;
+        let stage = self.next_upgrade_stage(node, state, upgrade, stage);
+        self.tasks(node).upgrade.stage = stage;
+        if !matches!(stage, Stage::Idle) {
+            self.poll_soon(node);
+        }
+    }
+
+    fn next_upgrade_stage(
+        &mut self,
+        node: usize,
+        state: &ClusterState,
+        upgrade: &Upgrade,
+        stage: Stage,
+    ) -> Stage {
+        let now = self.now;
+        match stage {
+            Stage::Idle => return self.begin_upgrade_step(node, state, upgrade),
+            Stage::Pausing(phase, basis) => match self.pause_pooler(node, Owner::Upgrade, state) {
+                Pause::Pending => return stage,
+                Pause::Held => {
+                    self.reach(node, upgrade, basis, phase);
+                    return Stage::Entering(phase, basis.0, now);
+                }
+                Pause::Failed => {
+                    self.drop_upgrade_order(node, upgrade, "could not pause a connection pooler")
+                }
+            },
+            Stage::Entering(phase, epoch, since) if upgrade.phase == phase && upgrade.transfer.is_none() => {
+                self.release_pooler(node, Owner::Upgrade);
+                return Stage::MovingClients(phase, (epoch, state.clients.turn), since);
+            }
+            Stage::Entering(phase, _, since) if upgrade.phase != phase && now - since < CUTOVER_WITHIN => {
+                return stage;
+            }
+            Stage::MovingClients(phase, basis, since)
+                if upgrade.phase == phase && now - since < CUTOVER_WITHIN =>
+            {
+                let server = &self.nodes[node].server;
+                if phase == UpgradePhase::RollingBack {
+                    self.control_new_cluster(upgrade);
+                    self.reach(node, upgrade, basis, UpgradePhase::Following);
+                } else if server.run == Run::Primary && server.options.refuses_clients {
+                    self.reach(node, upgrade, basis, UpgradePhase::Switched);
+                }
+                return stage;
+            }
+            Stage::Converting(until) if now < until => return stage,
+            Stage::Converting(_) => {
+                self.check_has_every_commit(node, "pg_upgrade");
+                self.nodes[node].disk.conversion = Conversion::Complete;
+            }
+            Stage::Entering(..) | Stage::MovingClients(..) => {}
+        }
+        self.release_pooler(node, Owner::Upgrade);
+        Stage::Idle
+    }
+
+    fn begin_upgrade_step(&mut self, node: usize, state: &ClusterState, upgrade: &Upgrade) -> Stage {
+        use UpgradePhase::{
+            Aborting, Building, Converting, Copying, CuttingOver, Following, Ready, RollingBack, Stopping,
+            Switched,
+        };
+        let converts = state.stands_still().is_some() && state.holder == Some(id(node));
+        if !converts && self.writable_epoch(node) != Some(state.epoch) {
+            return Stage::Idle;
+        }
+        let basis = (state.epoch, state.clients.turn);
+        let (in_place, conversion) = (upgrade.transfer.is_some(), self.nodes[node].disk.conversion);
+        let rollout = state.rollouts.current.as_ref();
+        let next = match (upgrade.phase, upgrade.order) {
+            (Building | Copying | Following, Some(UpgradeOrder::Abort)) => Aborting,
+            (Building, _) if in_place => {
+                self.nodes[node].disk.conversion = Conversion::Empty;
+                Ready
+            }
+            (Building, _) => Copying,
+            (Copying | CuttingOver, _) => Following,
+            (Ready, _) if conversion != Conversion::Empty => Building,
+            (Ready | Following, Some(UpgradeOrder::Cutover)) => {
+                if rollout.is_none_or(|rollout| rollout.phase.ended()) {
+                    return Stage::Pausing(if in_place { Stopping } else { CuttingOver }, basis);
+                }
+                self.drop_upgrade_order(node, upgrade, "a rollout has not finished");
+                return Stage::Idle;
+            }
+            (Converting, _) => match conversion {
+                Conversion::Empty => {
+                    self.nodes[node].disk.conversion = Conversion::Partial;
+                    return Stage::Converting(self.now + PG_UPGRADE);
+                }
+                Conversion::Complete => Switched,
+                Conversion::Missing | Conversion::Partial => Building,
+            },
+            (Switched, order) => {
+                self.control_new_cluster(upgrade);
+                self.tasks(node).pooler.new_cluster_serves = Some(upgrade.new_turn);
+                return match order {
+                    Some(UpgradeOrder::Rollback) => Stage::Pausing(RollingBack, basis),
+                    _ => Stage::Idle,
+                };
+            }
+            (RollingBack, _) if !in_place => Switched,
+            (Aborting, _) => {
+                let (id, epoch) = (upgrade.id.clone(), state.epoch);
+                self.propose_upgrade(node, UpgradeAct::Gone { id, epoch });
+                return Stage::Idle;
+            }
+            _ => return Stage::Idle,
+        };
+        self.reach(node, upgrade, basis, next);
+        Stage::Idle
+    }
+
+    fn new_cluster(&mut self, upgrade: &Upgrade) -> &mut NewCluster {
+        let cluster = &mut self.effects.new_cluster;
+        if cluster.upgrade != upgrade.id {
+            *cluster = NewCluster {
+                upgrade: upgrade.id.clone(),
+                ..NewCluster::default()
+            };
+        }
+        cluster
+    }
+
+    /// Tells the new cluster whether to accept clients. It rejects an outdated request.
+    fn control_new_cluster(&mut self, upgrade: &Upgrade) {
+        let (wanted, cluster) = (upgrade.new_side(), self.new_cluster(upgrade));
+        if wanted.turn > cluster.turn {
+            cluster.turn = wanted.turn;
+            cluster.serves = wanted.refused.is_none();
+            self.tally.count("an upgrade moved clients");
+        }
+    }
+
+    /// Stops this node's agent of the new cluster, and reports that once its promises have expired.
+    fn stop_new_agent(&mut self, node: usize, state: &ClusterState, upgrade: &Upgrade) {
+        let now = self.now;
+        let since = *self.tasks(node).upgrade.stopping_since.get_or_insert(now);
+        if now - since >= state.settings.timing.promise_ms * MS && !upgrade.ended.contains(&id(node)) {
+            self.new_cluster(upgrade).stopped.insert(id(node));
+            let (id, node_id) = (upgrade.id.clone(), id(node));
+            self.propose_upgrade(node, UpgradeAct::Ended { id, node: node_id });
+        }
+    }
+
+    pub fn new_cluster_serves(&self) -> bool {
+        let cluster = &self.effects.new_cluster;
+        cluster.serves && !self.raft.newest().voters.majority(&cluster.stopped)
+    }
+}
