@@ -258,8 +258,9 @@ impl Job {
             .await
             .map_err(|error| error.to_string())?;
         let (mut stream, mut next) = self.begin_copy(max_rate_kb, base, standby).await?;
-        let mut told = Instant::now();
+        let (mut told, mut received) = (Instant::now(), 0);
         while let Some(piece) = next {
+            received += piece.len() as u64;
             if let Err(error) = writer.write(&piece).await {
                 return Err(error.to_string());
             }
@@ -268,7 +269,7 @@ impl Job {
                 let done = writer.progress();
                 if let Some(claimed) = &self.claimed {
                     let kind = ProcedureKind::Job(DutyKind::Backup);
-                    claimed.meters.update(kind, WorkUnit::Bytes, done.bytes, None);
+                    claimed.meters.update(kind, WorkUnit::Bytes, received, None);
                 }
                 self.tell(|progress| {
                     progress.bytes = done.bytes;

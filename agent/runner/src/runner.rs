@@ -5,6 +5,7 @@ use agent_core::cluster::{ClusterState, Command, ProcedureAct, ProcedureKey, Ret
 use agent_core::redact;
 use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, failpoint};
+use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -72,6 +73,7 @@ impl<E: Executor> Runner<'_, E> {
             let result = tokio::select! {
                 biased;
                 result = self.executor.execute(&state, claim.step) => result,
+                never = self.clear_error_later(&claim.key) => match never {},
                 () = self.until(|state| self.is_lost(claim, state)), if claim.interruptible => {
                     tracing::info!(kind, step = ?claim.step, "procedure step interrupted");
                     return;
@@ -97,6 +99,13 @@ impl<E: Executor> Runner<'_, E> {
                 failures = Failures::default();
             }
         }
+    }
+
+    /// An attempt that keeps running has probably passed the point of the last failure.
+    async fn clear_error_later(&self, key: &ProcedureKey) -> Infallible {
+        sleep(ATTEMPT_COUNTS).await;
+        self.record(key, None).await;
+        std::future::pending().await
     }
 
     /// Logs and records an error, and returns the delay before the next attempt.

@@ -1,10 +1,11 @@
 //! A procedure as clients see it: its record, its status, and the progress that its node reports.
 
 use crate::milliseconds;
-use agent_core::cluster::{ClusterState, ErrorClass, ProcedureRecord, ProcedureStatus, WorkUnit};
+use agent_core::cluster::{ClusterState, ErrorClass, ProcedureKind, ProcedureRecord, WorkUnit};
 use agent_core::decide::cluster::FRESH;
 use agent_core::redact;
 use agent_core::time::WallTime;
+use agent_core::view::NodeReport;
 use agent_ports::Overview;
 use proto::{Named, procedure as wire};
 
@@ -13,7 +14,20 @@ pub(super) fn procedure(
     record: &ProcedureRecord,
     overview: &dyn Overview,
 ) -> wire::Procedure {
-    let status = state.procedure_status(record);
+    let mut status = state.procedure_status(record);
+    let view = overview.view();
+    let node = status
+        .executor
+        .filter(|node| overview.report_age(*node).is_some_and(|age| age <= FRESH));
+    let report = node
+        .and_then(|node| view.reports.get(&node))
+        .map(|(_, report)| &**report);
+    if record.key.kind == ProcedureKind::Reinit {
+        // The node loop retries the copy, and reports its error.
+        status
+            .detail
+            .extend(report.and_then(|report| report.pg.as_ref()?.trouble.as_deref()));
+    }
     let known = |time: WallTime| Some(time.0).filter(|ms| *ms > 0);
     wire::Procedure {
         id: record.id,
@@ -33,7 +47,7 @@ pub(super) fn procedure(
         ended_unix_ms: record.outcome.as_ref().map(|outcome| outcome.at.0),
         steps_done: status.steps.map(|(done, _)| done as u64),
         steps_total: status.steps.map(|(_, total)| total as u64),
-        progress: progress(&status, overview),
+        progress: report.and_then(|report| progress(record.key.kind, report)),
         error: record.error.as_ref().map(|error| wire::StepError {
             class: match error.class {
                 ErrorClass::Retry => wire::ErrorClass::Retry,
@@ -46,13 +60,8 @@ pub(super) fn procedure(
     }
 }
 
-fn progress(status: &ProcedureStatus, overview: &dyn Overview) -> Option<wire::Progress> {
-    let node = status
-        .executor
-        .filter(|node| overview.report_age(*node).is_some_and(|age| age <= FRESH))?;
-    let view = overview.view();
-    let (_, report) = view.reports.get(&node)?;
-    let work = report.work.iter().find(|work| work.kind == status.key.kind)?;
+fn progress(kind: ProcedureKind, report: &NodeReport) -> Option<wire::Progress> {
+    let work = report.work.iter().find(|work| work.kind == kind)?;
     let unit = match work.unit {
         WorkUnit::Bytes => wire::Unit::Bytes,
         WorkUnit::Rows => wire::Unit::Rows,

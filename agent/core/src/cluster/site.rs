@@ -5,7 +5,7 @@
 //! that brings its data. What was granted before says nothing of the line that was followed meanwhile.
 
 use super::apply::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind, ProcedureKind, Rejected, UPGRADE_LEVEL};
+use super::{Applied, ClusterState, MemberKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, UPGRADE_LEVEL};
 use crate::ids::{Epoch, NodeId};
 use crate::redact::Secret;
 use crate::time::WallTime;
@@ -176,7 +176,14 @@ impl ClusterState {
         self.sync.clear();
         self.restart = None;
         self.planned_switchover = None;
-        self.retire_rollout("the cluster became a standby cluster", at);
+        let why = "the cluster became a standby cluster";
+        self.retire_rollout(why, at);
+        if self.level >= PROCEDURE_LEVEL {
+            // No coordinator would end them if their node is lost.
+            for job in self.duties.running.clone().values() {
+                self.cancel_job(job, why, at);
+            }
+        }
         self.record(at, "site-stopped", text);
         Ok(Applied::Done)
     }

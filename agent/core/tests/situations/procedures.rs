@@ -424,6 +424,8 @@ fn a_reinit_replaces_the_data_directory_exactly_once() {
 fn a_reinit_that_cannot_start_ends_and_never_runs_later() {
     let mut promoted = started("reinit");
     grant(&mut promoted, Cause::Failover, N2);
+    let mut failed_over = started("reinit");
+    grant(&mut failed_over, Cause::Failover, N3);
     let mut stuck = started("reinit");
     let late = CoordinatorView {
         wall: WallTime(AT.0 + 3_600_000),
@@ -431,10 +433,62 @@ fn a_reinit_that_cannot_start_ends_and_never_runs_later() {
     };
     let end = proposal(&late).unwrap();
     stuck.apply(&end).unwrap();
-    for state in [promoted, stuck] {
+    for state in [promoted, failed_over, stuck] {
         assert_eq!(first(&state), Failed);
         assert!(state.reinit_due(N2, &down()).is_none());
     }
+}
+
+#[test]
+fn a_reinit_yields_to_a_failover_and_to_a_site_promotion() {
+    let mut state = started("reinit");
+    let old = with_data(Some(7), down());
+    act(
+        &mut state,
+        ProcedureAct::BeginReinit {
+            node: N2,
+            request: request("first"),
+            old: old.data,
+        },
+    )
+    .unwrap();
+    let mut failed_over = state.clone();
+    grant(&mut failed_over, Cause::Failover, N3);
+    assert!(failed_over.reinit_due(N2, &old).is_none());
+
+    state.apply(&start("site-follow", "follow")).unwrap();
+    let stopped = SiteAct::Stopped {
+        epoch: state.epoch,
+        released: nodes(&[N1, N2]),
+    };
+    for act in [stopped, SiteAct::TakeOver] {
+        assert!(state.reinit_due(N2, &old).is_some());
+        state
+            .apply(&Command::Site {
+                request: None,
+                act,
+                at: AT,
+            })
+            .unwrap();
+    }
+    assert!(state.reinit_due(N2, &old).is_none());
+}
+
+#[test]
+fn a_paused_cluster_neither_loses_its_manual_failover_nor_resumes_a_reinit() {
+    let pause = Command::Pause {
+        request: request("pause"),
+        reason: String::new(),
+        at: AT,
+        until: None,
+    };
+    let mut state = started("manual-failover");
+    state.apply(&pause).unwrap();
+    assert_eq!(control(&mut state, Cancel), Err("cannot-cancel".to_owned()));
+    let mut state = started("reinit");
+    control(&mut state, Pause).unwrap();
+    state.apply(&pause).unwrap();
+    assert_eq!(control(&mut state, Resume), Err("paused".to_owned()));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use super::{PROCEDURE_LEVEL, ProcedureKey, ProcedureKind, ProcedureRecord, Reini
 use crate::cluster::apply::{Outcome, conflict};
 use crate::cluster::{
     Applied, ClusterState, DutyKind, Rejected, RestartAct, RestoreAct, RolloutAct, RolloutPhase, SiteAct,
-    UpgradeAct, UpgradeOrder,
+    SwitchoverPhase, UpgradeAct, UpgradeOrder,
 };
 use crate::ids::{DataId, NodeId, RequestId};
 use crate::time::WallTime;
@@ -194,6 +194,10 @@ impl ClusterState {
             ProcedureKind::Upgrade if self.upgrade.as_ref().is_some_and(|upgrade| upgrade.paused) => {
                 self.order_for_upgrade(UpgradeOrder::Resume, at)?
             }
+            kind @ ProcedureKind::Reinit if record.paused => {
+                self.admit(kind)?;
+                self.hold(record, false, at)
+            }
             _ => self.hold(record, false, at),
         };
         // The runner retries a failed step as soon as its error is cleared.
@@ -236,11 +240,27 @@ impl ClusterState {
                 Some(planned) if planned.becomes() == id => self.plan_switchover(None, CANCELED, at),
                 _ => self.cancel_switchover(at),
             },
+            ProcedureKind::ManualFailover if self.pause.is_some() => {
+                refused("the primary may be fenced already, and a paused cluster would not replace it")
+            }
             ProcedureKind::ManualFailover => Ok(self.drop_failover_order(&id, CANCELED, at)),
-            ProcedureKind::Restart => self.change_restart(None, &RestartAct::End { why }, at),
+            ProcedureKind::Restart => {
+                let own = self.restart.as_ref().map(|order| order.switchover());
+                let preparing = self
+                    .switchover
+                    .as_ref()
+                    .filter(|running| running.phase == SwitchoverPhase::Preparing);
+                if preparing.is_some_and(|running| Some(&running.request) == own.as_ref()) {
+                    self.cancel_switchover(at)?;
+                }
+                self.change_restart(None, &RestartAct::End { why }, at)
+            }
             ProcedureKind::Reinit => match self.reinit_of(&record.key) {
                 Some((_, ReinitPhase::Requested)) => Ok(self.end(&record.key, Some(CANCELED), at)),
-                _ => refused("the node is already replacing its data directory"),
+                _ => {
+                    let why = "canceled by an operator; if the data directory was already set aside, the copy continues";
+                    Ok(self.end(&record.key, Some(why), at))
+                }
             },
             ProcedureKind::Restore => self.restore(None, &RestoreAct::Abort { why }, at),
             ProcedureKind::Rollout => match self.rollouts.current.as_ref().map(|rollout| rollout.phase) {

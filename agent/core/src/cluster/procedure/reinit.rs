@@ -5,18 +5,20 @@
 
 use super::{ProcedureKey, ProcedureKind};
 use crate::cluster::apply::{Outcome, conflict};
-use crate::cluster::{Applied, ClusterState, MemberKind};
+use crate::cluster::{Applied, ClusterState, MemberKind, SitePhase};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use crate::view::PgObservation;
 use serde::{Deserialize, Serialize};
+
+pub(crate) const PRIMARY_CHANGED: &str = "the primary changed before the data directory was replaced";
 
 /// A request to replace one node's data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reinit {
     pub request: RequestId,
     pub delete_old_data: bool,
-    /// The permission to delete ends with this epoch.
+    /// The request is valid in this epoch only: the next primary may depend on the node's data.
     pub epoch: Epoch,
     pub phase: ReinitPhase,
 }
@@ -46,6 +48,7 @@ impl ClusterState {
         self.procedures
             .reinits
             .get(&node)
+            .filter(|reinit| reinit.epoch == self.epoch)
             .filter(|reinit| match reinit.phase {
                 ReinitPhase::Requested => !self.procedures.is_paused(ProcedureKind::Reinit, &reinit.request),
                 // A new copy has no ID until its server runs.
@@ -78,7 +81,13 @@ impl ClusterState {
     pub(super) fn begin_reinit(&mut self, node: NodeId, request: &RequestId, old: Option<DataId>) -> Outcome {
         let paused = self.procedures.is_paused(ProcedureKind::Reinit, request);
         let replacing = ReinitPhase::Replacing { old };
-        match self.procedures.reinits.get_mut(&node) {
+        let epoch = self.epoch;
+        match self
+            .procedures
+            .reinits
+            .get_mut(&node)
+            .filter(|reinit| reinit.epoch == epoch)
+        {
             Some(reinit) if reinit.request == *request && reinit.phase == replacing => Ok(Applied::Unchanged),
             Some(reinit)
                 if reinit.request == *request && reinit.phase == ReinitPhase::Requested && !paused =>
@@ -110,18 +119,29 @@ impl ClusterState {
         }
     }
 
-    /// Ends the requests of nodes that are no longer standbys, which must not take effect at some later time.
+    /// Ends the requests that must not take effect at some later time.
     pub(super) fn end_obsolete_reinits(&mut self, at: WallTime) {
-        let nodes: Vec<NodeId> = self.procedures.reinits.keys().copied().collect();
-        for node in nodes {
-            let restores = self.restores.running.is_some();
-            if self.holder == Some(node) {
-                self.end_reinit(node, Some("the node became the primary"), at);
+        let promotes = self
+            .following
+            .as_ref()
+            .is_some_and(|site| site.phase == SitePhase::TakingOver);
+        for (node, reinit) in self.procedures.reinits.clone() {
+            let why = if self.holder == Some(node) {
+                "the node became the primary"
             } else if !self.members.contains_key(&node) {
-                self.end_reinit(node, Some("the node is no longer a member"), at);
-            } else if restores {
-                self.end_reinit(node, Some("an in-place restore was started"), at);
-            }
+                "the node is no longer a member"
+            } else if self.fenced.contains_key(&node) {
+                "the node is fenced"
+            } else if self.restores.running.is_some() {
+                "an in-place restore was started"
+            } else if promotes {
+                "the standby cluster is being promoted"
+            } else if reinit.phase == ReinitPhase::Requested && reinit.epoch != self.epoch {
+                PRIMARY_CHANGED
+            } else {
+                continue;
+            };
+            self.end_reinit(node, Some(why), at);
         }
     }
 }

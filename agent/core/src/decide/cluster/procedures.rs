@@ -2,7 +2,7 @@
 
 use super::restarts::{is_lost, streams};
 use super::{ClusterAction, CoordinatorView};
-use crate::cluster::{Command, ProcedureAct, ProcedureKey, Reinit, ReinitPhase};
+use crate::cluster::{Command, PRIMARY_CHANGED, ProcedureAct, ProcedureKey, Reinit, ReinitPhase};
 use crate::decide::Decision;
 use crate::ids::NodeId;
 
@@ -22,6 +22,11 @@ fn end_reinit(view: &CoordinatorView<'_>, node: NodeId, reinit: &Reinit) -> Opti
     let waited = view.wall.0.saturating_sub(record.step_since.0);
     let failure = match reinit.phase {
         ReinitPhase::Replacing { old } if data.is_some() && data != old && streams(view, node) => None,
+        ReinitPhase::Replacing { .. }
+            if reinit.epoch != view.state.epoch && data.is_some() && streams(view, node) =>
+        {
+            Some(PRIMARY_CHANGED.to_owned())
+        }
         _ if is_lost(view, node) => Some("the node stopped reporting".to_owned()),
         ReinitPhase::Requested if !record.paused && waited > START_WITHIN_MS => Some(format!(
             "the reinitialization did not start within {} s; run \"pgctl explain --node {}\"",
