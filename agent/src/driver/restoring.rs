@@ -5,7 +5,7 @@
 
 use super::node::{Node, on_disk};
 use super::perform::{PerformError, note, server_of};
-use agent_core::cluster::{Command, RestoreAct, RestorePhase, RestoreTarget};
+use agent_core::cluster::{Command, RestoreAct, RestoreTarget};
 use agent_core::decide::node::RestoredData;
 use agent_core::ids::RequestId;
 use agent_ports::durable;
@@ -121,18 +121,11 @@ pub(super) fn recovery(node: &Node) -> Option<Recovery> {
 /// committed, and not before.
 pub(super) fn may_tell_position(node: &Node) -> bool {
     let state = node.consensus.state();
-    let running = state.restores.running.as_ref();
-    match &node.desk().memory.restored {
-        None => true,
-        Some(restored) => {
-            restored.ready
-                && running.is_some_and(|running| {
-                    running.id == restored.id
-                        && running.round == restored.round
-                        && running.phase == RestorePhase::Committing
-                })
-        }
-    }
+    let desk = node.desk();
+    desk.memory
+        .restored
+        .as_ref()
+        .is_none_or(|restored| restored.may_report_position(&state))
 }
 
 /// After a start of the agent: goes on giving the restored server its WAL.

@@ -54,7 +54,6 @@ impl World {
         if !self.why_not_whole().is_empty() {
             self.checks.whole_at = None;
             self.override_tags();
-            self.cancel_stuck_restart();
             self.last_resort();
             return;
         }

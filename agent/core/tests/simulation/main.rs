@@ -20,7 +20,6 @@ mod faults;
 mod guard;
 mod healing;
 mod jobs;
-mod known_faults;
 mod lease;
 mod losses;
 mod moves;

@@ -50,7 +50,10 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
     let target = match &view.state.pause {
         Some(_) => Err("the cluster is paused".to_owned()),
         None if paused => Err("the switchover is paused".to_owned()),
-        None => target.map_err(|unfit| unfit.to_string()),
+        None => match view.state.may_start(ProcedureKind::Switchover) {
+            Ok(()) => target.map_err(|unfit| unfit.to_string()),
+            Err(rejected) => Err(rejected.to_string()),
+        },
     };
     if now > planned.due.0.saturating_add(LATEST_MS) {
         let obstacle = target.err().map(|why| format!(": {why}")).unwrap_or_default();

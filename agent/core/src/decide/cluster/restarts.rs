@@ -120,7 +120,8 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
             ));
         }
     }
-    if paused || (held && order.turn.is_none()) {
+    let blocked = view.state.may_start(ProcedureKind::Restart).is_err();
+    if paused || ((held || blocked) && order.turn.is_none()) {
         return None;
     }
     let end_if_lost = |node: NodeId| {
@@ -145,7 +146,7 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
         .filter(|restarted| restarted.order == order.request);
     let name = view.name(node);
     let last = view.state.last_switchover.as_ref();
-    let given_up = last.is_some_and(|last| last.request == order.switchover() && !last.succeeded);
+    let stopped = last.is_some_and(|last| last.request == order.switchover() && last.succeeded);
     let is_back = if node == holder {
         serves(view, holder)
     } else {
@@ -168,7 +169,11 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
         ),
         Some(_) if is_back => done(view, node),
         None if node == holder && !order.in_place => hand_over(view, order),
-        None if node == holder && given_up => end(view, format!("node \"{name}\" was not restarted")),
+        // Its agent was restarted afterward, and no longer reports the restart.
+        None if node == holder && stopped && is_back => done(view, node),
+        None if node == holder && !stopped && report.is_some() => {
+            end(view, format!("node \"{name}\" was not restarted"))
+        }
         _ => Next::Wait(Reason::shut(
             "server-is-back",
             format!("node \"{name}\" is restarting"),
@@ -218,6 +223,18 @@ fn hand_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Next {
     let last = view.state.last_switchover.as_ref();
     if let Some(last) = last.filter(|last| last.request == request) {
         return end(view, format!("could not switch over: {}", last.message));
+    }
+    // The state repeats its first answer to a request, so a rejection is final.
+    if let Some((_, Err(rejected))) = view.state.requests.iter().find(|(seen, _)| *seen == request) {
+        return end(view, format!("could not switch over: {rejected}"));
+    }
+    if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
+        let next = "The restart continues afterward.";
+        return Next::Wait(Reason::shut(
+            "another-node-takes-over",
+            rejected.to_string(),
+            next,
+        ));
     }
     let age = |node| {
         let (at, _) = view.reports.reports.get(&node)?;

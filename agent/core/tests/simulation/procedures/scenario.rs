@@ -105,7 +105,6 @@ impl World {
             return self.start_when_healthy();
         }
         self.play_operator();
-        self.cancel_stuck_restart();
         self.watch_outage();
         let scenario = self.scenario();
         let idle = scenario.unanswered.is_empty() && scenario.outage.is_none();
