@@ -208,7 +208,7 @@ impl World {
             NodeAction::PutBack { .. } => self.put_back(node),
             NodeAction::KeepRestored { .. } => self.keep_restored(node),
             NodeAction::SetDataAside { .. }
-                if self.agent(node).memory.copy_ordered && self.source_of(node, job.source).is_some() =>
+                if self.reinit_is_due(node) && self.source_of(node, job.source).is_some() =>
             {
                 self.reinitialize(node)
             }

@@ -60,7 +60,7 @@ impl World {
             archive: self.archive_report(node).filter(|_| data),
             level: if it.old { 0 } else { FEATURE_LEVEL },
             open_port: None,
-            progress: None,
+            progress: self.rotation_progress(node),
             work: Vec::new(),
         }
     }

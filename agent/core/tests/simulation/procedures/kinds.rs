@@ -110,16 +110,7 @@ pub static KINDS: &[Kind] = &[
     Kind {
         name: "rollout",
         start: |world| Some(world.new_rollout()),
-        // A committed restore pauses a rollout.
-        attend: |world, state| {
-            let paused = rollout_in(state, RolloutPhase::Paused)?;
-            rollout(
-                world,
-                RolloutAct::Resume {
-                    id: paused.id.clone(),
-                },
-            )
-        },
+        attend: unattended,
         succeeded: |world, _| rollout_in(world.raft.newest(), RolloutPhase::Done).is_some(),
     },
     Kind {
@@ -189,10 +180,7 @@ pub static KINDS: &[Kind] = &[
     },
     Kind {
         name: "reinit",
-        start: |world| {
-            world.request_reinit(standby(world));
-            None
-        },
+        start: |world| Some(world.reinit_request(standby(world))),
         attend: unattended,
         succeeded: |world, before| {
             let node = standby(world);

@@ -18,7 +18,7 @@ use crate::rng::Rng;
 use crate::tally::Total;
 use crate::tasks::Defect;
 use crate::world::World;
-use agent_core::cluster::SyncMode;
+use agent_core::cluster::{ProcedureControl, SyncMode};
 use kinds::{KINDS, Kind};
 use scenario::{Injection, Step};
 
@@ -168,6 +168,14 @@ fn every_kind_survives_a_failover_at_each_step() {
     inject_at_each_step(&[
         ("kill the primary before", Injection::KillPrimaryBefore),
         ("kill the primary after", Injection::KillPrimaryAfter),
+    ]);
+}
+
+#[test]
+fn every_kind_survives_a_pause_and_a_cancellation_at_each_step() {
+    inject_at_each_step(&[
+        ("pause after", Injection::Control(ProcedureControl::Pause)),
+        ("cancel after", Injection::Control(ProcedureControl::Cancel)),
     ]);
 }
 

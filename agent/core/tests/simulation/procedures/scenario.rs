@@ -5,13 +5,14 @@ use crate::clock::{MS, Time};
 use crate::event::Event;
 use crate::raft::{id, index};
 use crate::world::World;
-use agent_core::cluster::{ClusterState, Command, SyncMode};
+use agent_core::cluster::{ClusterState, Command, ProcedureAct, ProcedureControl, SyncMode};
 use agent_core::ids::Epoch;
 use std::sync::Arc;
 
 const POLL: Time = 100 * MS;
 /// The promises from before the agents started have expired by then.
 const START_AFTER: Time = 2_000 * MS;
+const PAUSE: Time = 3_000 * MS;
 const RESUBMIT_AFTER: Time = 700 * MS;
 /// A crashed agent restarts after one of these: within its lease, or after a failover.
 const AGENT_DOWNTIMES: [Time; 2] = [150 * MS, 3_000 * MS];
@@ -37,6 +38,8 @@ pub enum Injection {
     KillPrimaryAfter,
     /// The operator starts another procedure.
     Start(&'static Kind),
+    /// The operator pauses or cancels the oldest procedure in progress. A pause ends after a moment.
+    Control(ProcedureControl),
 }
 
 /// A command that changed the state.
@@ -66,6 +69,8 @@ pub struct Scenario {
     /// The operator's commands that are not in the log yet, and when each was last submitted.
     unanswered: Vec<(Command, Time)>,
     late_copy: Option<Command>,
+    /// The procedure that the operator has paused, and when to resume it.
+    resume: Option<(u64, Time)>,
     outage: Option<Outage>,
 }
 
@@ -79,6 +84,7 @@ impl Scenario {
             commands: 0,
             unanswered: Vec::new(),
             late_copy: None,
+            resume: None,
             outage: None,
         }
     }
@@ -147,7 +153,21 @@ impl World {
         self.operator(command);
     }
 
+    fn control(&mut self, id: u64, control: ProcedureControl) {
+        let act = Box::new(ProcedureAct::Control { id, control });
+        let command = Command::Procedure {
+            request: Some(self.request()),
+            act,
+            at: self.wall(),
+        };
+        self.submit(command);
+    }
+
     fn play_operator(&mut self) {
+        let now = self.now;
+        if let Some((id, _)) = self.scenario().resume.take_if(|(_, at)| now >= *at) {
+            self.control(id, ProcedureControl::Resume);
+        }
         for (command, since) in std::mem::take(&mut self.scenario().unanswered) {
             if self.now - since >= RESUBMIT_AFTER {
                 self.submit(command);
@@ -212,6 +232,13 @@ impl World {
             Some(Injection::Start(kind)) => {
                 self.scenario().kinds.push(kind);
                 self.start_procedure(kind);
+            }
+            Some(Injection::Control(control)) => {
+                if let Some(record) = after.procedures.unfinished().next() {
+                    self.control(record.id, control);
+                    self.scenario().resume =
+                        Some((record.id, self.now + PAUSE)).filter(|_| control == ProcedureControl::Pause);
+                }
             }
             _ => {}
         }

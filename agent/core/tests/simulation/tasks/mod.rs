@@ -134,7 +134,10 @@ impl World {
             ("a scheduled job", !state.duties.running.is_empty()),
             ("a requested job", !state.duties.ordered.is_empty()),
             ("a password rotation", !self.passwords_are_in_effect()),
-            ("a reinitialization", self.reinit_is_requested()),
+            (
+                "a procedure record",
+                state.procedures.unfinished().next().is_some(),
+            ),
             (
                 "the cleanup of a restore",
                 self.nodes.iter().any(|it| it.disk.restore.is_some()),

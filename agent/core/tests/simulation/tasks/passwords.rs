@@ -10,6 +10,7 @@ use crate::world::World;
 use agent_core::cluster::{ClusterState, Command, Secrets};
 use agent_core::ids::Epoch;
 use agent_core::redact::Secret;
+use agent_core::view::Progress;
 
 /// A new primary sets the password if its first commit takes this long.
 const ROLES_AFTER: Time = 500 * MS;
@@ -38,6 +39,17 @@ impl World {
             },
             at: self.wall(),
         }
+    }
+
+    /// Reports a rotation once the agent has configured its passwords.
+    pub fn rotation_progress(&self, node: usize) -> Option<Progress> {
+        let state = self.state(node);
+        let known = self.nodes[node].agent.as_ref()?.tasks.passwords.known.as_ref();
+        let record = state.procedures.rotation_record()?;
+        (known == Some(&state.secrets.replication_password)).then(|| Progress {
+            rotation: Some(record.id),
+            ..Progress::default()
+        })
     }
 
     pub fn accepts_password(&self, node: usize, password: &Secret) -> bool {

@@ -2,41 +2,63 @@
 
 use crate::raft::id;
 use crate::world::World;
-use agent_core::cluster::Procedure;
+use agent_core::cluster::{Command, ProcedureAct, ReinitPhase};
 
 impl World {
-    /// The request is a flag in the agent's memory. The agent ignores it here if its API would reject it.
-    pub fn request_reinit(&mut self, node: usize) {
-        let state = self.state(node);
-        let has_source = state.holder.is_some() || state.follows_another_site();
-        let allowed =
-            has_source && state.holder != Some(id(node)) && state.may_start(Procedure::Reinit).is_ok();
-        if allowed && self.nodes[node].agent.is_some() && self.busy_with_data(node).is_none() {
-            self.agent(node).memory.copy_ordered = true;
-            self.look_soon(node);
+    pub fn reinit_request(&mut self, node: usize) -> Command {
+        let act = ProcedureAct::RequestReinit {
+            node: id(node),
+            delete_old_data: false,
+        };
+        Command::Procedure {
+            request: Some(self.request()),
+            act: Box::new(act),
+            at: self.wall(),
         }
     }
 
-    /// Stops the server and sets its data directory aside, unless a failover may depend on it.
+    pub fn reinit_is_due(&self, node: usize) -> bool {
+        self.state(node)
+            .reinit_due(id(node), &self.observe(node))
+            .is_some()
+    }
+
+    /// Records the start. Then stops the server and sets its data directory aside, unless a failover may depend on it.
     pub fn reinitialize(&mut self, node: usize) {
-        self.agent(node).memory.copy_ordered = false;
-        if self.has_pledged_to_stay_cut(node) {
-            self.propose_note(node, "reinit-failed");
-            return;
-        }
-        self.empty_disk(node);
-        self.forget_lineage(node);
-        self.propose_note(node, "data-set-aside");
+        let (state, pg) = (self.state(node), self.observe(node));
+        let reinit = state
+            .reinit_due(id(node), &pg)
+            .expect("a reinitialization is due");
+        let act = match reinit.phase {
+            ReinitPhase::Requested => ProcedureAct::BeginReinit {
+                node: id(node),
+                request: reinit.request.clone(),
+                old: pg.data,
+            },
+            ReinitPhase::Replacing { .. } if self.has_pledged_to_stay_cut(node) => ProcedureAct::End {
+                key: reinit.key(),
+                failure: Some("the primary is changing".to_owned()),
+            },
+            ReinitPhase::Replacing { .. } => {
+                self.tally.count("a node was reinitialized on request");
+                self.empty_disk(node);
+                self.forget_lineage(node);
+                return self.propose_note(node, "data-set-aside");
+            }
+        };
+        self.propose(
+            node,
+            Command::Procedure {
+                request: None,
+                act: Box::new(act),
+                at: self.wall(),
+            },
+        );
     }
 
     pub(super) fn forget_lineage(&mut self, node: usize) {
         self.whole_again(node);
         self.agent(node).memory.lineage = None;
         self.nodes[node].disk.lineage = None;
-    }
-
-    pub(super) fn reinit_is_requested(&self) -> bool {
-        let mut agents = self.nodes.iter().filter_map(|node| node.agent.as_ref());
-        agents.any(|agent| agent.memory.copy_ordered)
     }
 }
