@@ -12,8 +12,10 @@ mod state_file;
 
 use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::KEEPS_LOGICAL_SLOTS;
+use crate::data_directory::data_mark;
 use crate::sql::session::Session;
 use crate::{Instance, PgError, data_directory::durable_file, wal::wal_files};
+use agent_core::ids::DataId;
 use agent_core::pg::Lsn;
 use agent_core::view::{MissingSlots, Upstream};
 use plan::{Slot, plan};
@@ -30,8 +32,13 @@ const WITHIN: Duration = Duration::from_secs(5);
 const EVERY: Duration = Duration::from_secs(4);
 /// How long a slot must have been there before a standby starts again for it.
 const LASTS: Duration = Duration::from_secs(8);
-/// A copy that did not last is not tried again for so long: each try costs the standby a restart.
-const AGAIN: Duration = Duration::from_secs(3_600);
+/// The delays before a copy that did not last is made again; the last one repeats. Each attempt restarts the standby.
+const AGAIN: [Duration; 4] = [
+    Duration::from_secs(20),
+    Duration::from_secs(120),
+    Duration::from_secs(600),
+    Duration::from_secs(3_600),
+];
 /// From this version on a standby can have logical slots of its own.
 const DECODES_ON_STANDBYS: u32 = 16;
 /// To move a copy on the server reads the WAL between.
@@ -56,7 +63,32 @@ struct Inner {
     /// Files of slots for the next start.
     staged: BTreeMap<String, Vec<u8>>,
     /// When the server was last started for a copy of that name.
-    placed: BTreeMap<String, Instant>,
+    placed: BTreeMap<String, Placed>,
+}
+
+/// The last copy of a slot.
+struct Placed {
+    at: Instant,
+    /// The data directory that received it. A rewind or a new copy of the directory loses its slots.
+    data: Option<DataId>,
+    /// How many earlier copies in that directory did not last.
+    failures: usize,
+}
+
+impl Placed {
+    fn after(previous: Option<&Placed>, data: Option<DataId>, at: Instant) -> Placed {
+        let longest = AGAIN[AGAIN.len() - 1];
+        let failed = previous.filter(|previous| previous.data == data && at - previous.at < 2 * longest);
+        Placed {
+            at,
+            data,
+            failures: failed.map_or(0, |previous| previous.failures + 1),
+        }
+    }
+
+    fn may_repeat(&self, data: Option<DataId>, now: Instant) -> bool {
+        self.data != data || now - self.at >= AGAIN[self.failures.min(AGAIN.len() - 1)]
+    }
 }
 
 impl Copies {
@@ -168,7 +200,7 @@ impl Instance {
                 .lock()
                 .placed
                 .get(name)
-                .is_some_and(|at| at.elapsed() <= age)
+                .is_some_and(|placed| placed.at.elapsed() <= age)
         };
         let deleted: Vec<String> = slot_names(data_dir)
             .iter()
@@ -210,6 +242,7 @@ impl Instance {
         by_server: bool,
         room: usize,
     ) -> Result<(), PgError> {
+        let data = data_mark::read(&self.config().data_dir).id;
         let lasting = {
             let inner = self.copies().lock();
             let lasts = |slot: &&Slot| {
@@ -219,7 +252,7 @@ impl Instance {
                 let placed = inner.placed.get(&slot.name);
                 !read
                     && since.is_some_and(|since| since.elapsed() >= LASTS)
-                    && placed.is_none_or(|placed| placed.elapsed() >= AGAIN)
+                    && placed.is_none_or(|placed| placed.may_repeat(data, Instant::now()))
             };
             missing.iter().filter(lasts).cloned().collect::<Vec<_>>()
         };
@@ -290,6 +323,7 @@ impl Instance {
     pub(crate) fn place_logical_slots(&self) -> Result<(), PgError> {
         let staged = std::mem::take(&mut self.copies().lock().staged);
         let folder = state_file::folder(&self.config().data_dir);
+        let data = data_mark::read(&self.config().data_dir).id;
         for (name, file) in staged {
             let slot = folder.join(&name);
             if !slot.exists() {
@@ -306,7 +340,8 @@ impl Instance {
             );
             let mut inner = self.copies().lock();
             inner.missing.remove(&name);
-            inner.placed.insert(name, Instant::now());
+            let placed = Placed::after(inner.placed.get(&name), data, Instant::now());
+            inner.placed.insert(name, placed);
         }
         Ok(())
     }
@@ -349,4 +384,23 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
     digits
         .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retries_slow_down_but_a_replaced_data_directory_gets_its_copy_immediately() {
+        let (mut now, data) = (Instant::now(), Some(DataId(1)));
+        let mut placed = Placed::after(None, data, now);
+        for delay in AGAIN.into_iter().chain([AGAIN[3]]) {
+            assert!(!placed.may_repeat(data, now + delay / 2));
+            assert!(placed.may_repeat(Some(DataId(2)), now));
+            now += delay;
+            assert!(placed.may_repeat(data, now));
+            placed = Placed::after(Some(&placed), data, now);
+        }
+        assert_eq!(Placed::after(Some(&placed), Some(DataId(2)), now).failures, 0);
+    }
 }
