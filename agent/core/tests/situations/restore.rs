@@ -427,3 +427,23 @@ fn a_restore_goes_on_to_a_later_target_whichever_backup_it_began_with() {
         assert_eq!(ahead, goes_on, "{from:?} {backup:?} {lsn}");
     }
 }
+
+#[test]
+fn an_abort_briefly_waits_for_the_former_primary_and_returns_to_it() {
+    let mut state = restoring(RestorePhase::Inspecting);
+    act(&mut state, Some("no"), RestoreAct::Abort { why: String::new() }).unwrap();
+    let granted = |own: Release, wall: u64| {
+        let reports = [N1, N2, N3].map(|node| report(node, standby(at(2, 300), false)));
+        let mut view = coordinator_view(N1, &state, reports.into());
+        view.wall = WallTime(wall);
+        view.memory.round = Some(round(2, &[(N1, own), (N2, told(2, 300)), (N3, told(2, 300))]));
+        let mut actions = agent_core::decide::cluster::decide(&view).actions.into_iter();
+        actions.find_map(|action| match action {
+            ClusterAction::Propose(Command::ChangeEpoch(change)) => Some(change.to),
+            _ => None,
+        })
+    };
+    assert_eq!(granted(Release::at(None), 2_000), None);
+    assert_eq!(granted(told(2, 300), 2_000), Some(N1));
+    assert_eq!(granted(Release::at(None), 60_000), Some(N2));
+}

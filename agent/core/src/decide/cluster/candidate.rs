@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A standby with more WAL than this to replay is passed over if another one is just as safe, bytes.
 const LONG_BACKLOG: u64 = 16 << 20;
+/// How long the former primary is waited for after a restore was aborted, in milliseconds.
+const RETURNS_WITHIN_MS: u64 = 15_000;
 
 /// The rule for the commits of the next epoch, held by `to`: the other nodes that have pledged will follow it.
 pub(super) fn rule_for(
@@ -77,7 +79,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
     // A switchover's choice stands only while it can be granted. It must not keep the cluster without a primary.
     let stands = |change: &EpochChange| {
         change.cause == Cause::ManualFailover
-            || (view.state.switchover.is_some() && gate::is_open(&gate::check(&view.state, change)))
+            || ((view.state.switchover.is_some() || returning(view) == Some(change.to))
+                && gate::is_open(&gate::check(&view.state, change)))
     };
     if all.as_ref().is_some_and(stands) {
         return all;
@@ -170,6 +173,19 @@ fn is_on_the_line(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -
     })
 }
 
+/// The primary that an aborted restore has stopped, for a short time after the abort. It has not failed, and only it is
+/// known to have every logical slot.
+pub(super) fn returning(view: &CoordinatorView<'_>) -> Option<NodeId> {
+    let aborted = view.state.restores.past.last().filter(|past| !past.committed)?;
+    let since_the_grant = view.state.history.back()?.granted_at < aborted.at;
+    let recent = view.wall.0.abs_diff(aborted.at.0) < RETURNS_WITHIN_MS;
+    let holder = view
+        .state
+        .holder
+        .filter(|_| since_the_grant && recent && view.state.failover_order.is_none())?;
+    (view.fresh(holder).is_some() && willing(view, holder) && fit(view, holder)).then_some(holder)
+}
+
 /// The receipt, unless a later start of its agent is known: it says nothing of what that one does.
 pub(super) fn newest_word(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
     view.memory.receipt.filter(|receipt| {
@@ -254,7 +270,7 @@ fn grant_among(
                 },
             )
         }
-        (None, None) => (furthest(view, released, None)?, Cause::Failover),
+        (None, None) => (furthest(view, released, returning(view))?, Cause::Failover),
     };
     let mut change = EpochChange {
         from: view.state.epoch,

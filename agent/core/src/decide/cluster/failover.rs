@@ -151,6 +151,20 @@ fn grant_or_wait(
         );
         return Decision::wait("wait-for-a-watchdog", reason).again(again, "ask for pledges again");
     }
+    let has_position = |node: &NodeId| {
+        round
+            .released
+            .get(node)
+            .is_some_and(|release| release.position.is_some())
+    };
+    if candidate::returning(view).is_some_and(|node| !has_position(&node)) {
+        let decision = if waited >= ASK_AGAIN {
+            ask("ask-release-again")
+        } else {
+            Decision::rest("wait-for-the-former-primary")
+        };
+        return decision.again(again, "ask for pledges again");
+    }
     if let Some(decision) = wait_for_target(view, round, &change, waited, &ask) {
         return decision;
     }
