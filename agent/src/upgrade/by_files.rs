@@ -97,7 +97,7 @@ impl Job<'_> {
     }
 
     /// An order to abort is not kept waiting by a copy.
-    async fn is_given_up(&self) {
+    pub(super) async fn is_given_up(&self) {
         let mut states = self.room.consensus.watch();
         let ends = states.wait_for(|state| {
             let now = state.upgrade.as_ref();

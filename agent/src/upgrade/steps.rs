@@ -17,6 +17,9 @@ const SOON: Then = Then::RepeatAfter(Duration::from_millis(500));
 /// Between the attempts of a step that only maintains the present condition.
 const OCCASIONALLY: Then = Then::RepeatAfter(Duration::from_secs(5));
 
+/// How long a step may continue after an abort was requested.
+const ABORT_GRACE: Duration = Duration::from_secs(5);
+
 impl Upgrades {
     /// Executes upgrades while this node is the primary, until `stop` is set or Raft has stopped.
     pub async fn run(self: Arc<Self>, stop: watch::Receiver<bool>) {
@@ -47,7 +50,7 @@ impl Executor for Upgrades {
             key: ProcedureKey::new(ProcedureKind::Upgrade, &upgrade.id),
             step: (state.epoch, state.clients.turn, step),
             deadline: (!may_block_clients(step)).then_some(DEADLINE),
-            // The statement of a dropped attempt could create a slot after the cleanup has finished.
+            // A dropped attempt's statement could run concurrently with a cutover. Only an abort interrupts.
             interruptible: false,
         })
     }
@@ -68,7 +71,11 @@ impl Executor for Upgrades {
                 upgrade,
                 epoch,
             };
-            let result = job.execute(step).await;
+            let result = tokio::select! {
+                biased;
+                result = job.execute(step) => result,
+                () = job.abort_is_overdue(), if precedes_cutover(step) => Ok(SOON),
+            };
             if let Err(error) = &result {
                 // `pgctl upgrade status` shows the note.
                 job.note(&error.message, false, None).await;
@@ -83,7 +90,21 @@ fn may_block_clients(step: UpgradeStep) -> bool {
     matches!(step, Enter(_) | CutOver | Switched(_) | Convert | HandOver)
 }
 
+/// The steps that an abort may interrupt.
+fn precedes_cutover(step: UpgradeStep) -> bool {
+    matches!(
+        step,
+        UpgradeStep::Build | UpgradeStep::Copy | UpgradeStep::Hold | UpgradeStep::Follow
+    )
+}
+
 impl Job<'_> {
+    /// A step that waits for the new cluster must not keep an operator from removing that cluster.
+    async fn abort_is_overdue(&self) {
+        self.is_given_up().await;
+        tokio::time::sleep(ABORT_GRACE).await;
+    }
+
     async fn execute(&self, step: UpgradeStep) -> Result<Then, StepError> {
         match step {
             UpgradeStep::Enter(phase) => self.reach(phase).await?,
