@@ -142,12 +142,9 @@ impl Job<'_> {
             ready += copied.ready;
             errors += copied.errors;
         }
-        let count = |tables| u64::try_from(tables).ok();
-        if let Some(done) = count(ready) {
-            self.room
-                .meters
-                .update(ProcedureKind::Upgrade, WorkUnit::Tables, done, count(tables));
-        }
+        self.room
+            .meters
+            .update(ProcedureKind::Upgrade, WorkUnit::Tables, ready, Some(tables));
         if ready < tables {
             let trouble = match errors {
                 0 => String::new(),

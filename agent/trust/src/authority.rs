@@ -13,6 +13,12 @@ const PKCS8_HEAD: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
+/// Keys that rcgen generates use version 2 of PKCS #8, which OpenSSL 3.0 cannot read.
+fn key_pair(seed: [u8; 32]) -> Result<KeyPair, TrustError> {
+    let der = PrivatePkcs8KeyDer::from([&PKCS8_HEAD[..], &seed].concat());
+    Ok(KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519)?)
+}
+
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: Certificate,
@@ -46,9 +52,7 @@ impl Authority {
     }
 
     fn for_purpose(secret: &Secret, purpose: &str, name: &str, steps: u8) -> Result<Authority, TrustError> {
-        let mut key = PKCS8_HEAD.to_vec();
-        key.extend(secret.key_for(purpose));
-        let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(key), &PKCS_ED25519)?;
+        let key = key_pair(secret.key_for(purpose))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = named(name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(steps));
@@ -85,7 +89,7 @@ impl Authority {
         serves: bool,
         until: Option<SystemTime>,
     ) -> Result<Issued, TrustError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let key = key_pair(Secret::generate()?.key_for("certificate: ed25519"))?;
         let mut params = CertificateParams::new(names)?;
         params.distinguished_name = named(names.first().map_or("", String::as_str));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

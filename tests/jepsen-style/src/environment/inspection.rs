@@ -106,7 +106,9 @@ impl Environment {
         timeout(limit, cluster.pgctl_ok(&restore))
             .await
             .context("pgctl restore timed out")??;
-        self.restored.start(&[]).await?;
+        // As the manual requires for a limit that was raised after the backup.
+        let locks = format!("max_locks_per_transaction={}", super::MAX_LOCKS);
+        self.restored.start(&[&locks]).await?;
         let address = self.restored.address;
         wait_until(
             "the restored server has completed recovery",

@@ -32,9 +32,11 @@ async fn all_ended(cluster: &Cluster) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollout_shows_its_rate_and_is_paused_resumed_and_canceled() -> Result<()> {
     let lab = Lab::new()?;
-    let script = "UPDATE orders SET touched = 1 WHERE pg_sleep(0.02) IS NOT NULL;";
+    let script = "UPDATE orders SET touched = 1 WHERE slowly();";
     let stage = Stage::set(&lab, "controls", &["shop"], script).await?;
     let cluster = &stage.scene.cluster;
+    let slowly = "CREATE FUNCTION slowly() RETURNS bool LANGUAGE sql AS 'SELECT pg_sleep(0.01) IS NOT NULL'";
+    stage.primary("shop").await?.batch_execute(slowly).await?;
     let script = stage.script.to_str().context("a UTF-8 path")?;
     cluster
         .pgctl_ok(&["ddl", "apply", "--yes", "--detach", "--database", "shop", script])
