@@ -54,8 +54,6 @@ struct Outage {
     node: usize,
     epoch: Epoch,
     since: Time,
-    /// No node knows how much the primary has written.
-    end_unknown: bool,
 }
 
 pub struct Scenario {
@@ -271,7 +269,6 @@ impl World {
             node,
             epoch: state.epoch,
             since: self.now,
-            end_unknown: state.holder.is_some() && state.promotion.is_none(),
         });
     }
 
@@ -316,8 +313,10 @@ impl World {
             let data = self.usable(node).filter(|_| node != outage.node);
             data.is_some_and(|data| restores.counts(id(node), self.wal.position(data.place)))
         };
+        // No node knows how much a primary has written if it fails before it reports its promotion.
+        let end_unknown = state.promotion.is_none();
         !(0..self.nodes.len()).any(has_restored_data)
-            || (state.settings.sync_mode == SyncMode::Async && outage.end_unknown)
+            || (state.settings.sync_mode == SyncMode::Async && end_unknown)
             || !self.can_fail_over_from(outage.node)
     }
 }

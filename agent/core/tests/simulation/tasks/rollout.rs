@@ -11,8 +11,8 @@ use agent_core::cluster::{
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::rollout::{Move, next_move};
 
-/// The shortest time between the start of a step and its report.
-const STEP: Time = 200 * MS;
+/// The shortest duration of a step. An abort can be committed within it even if the log is slow.
+const STEP: Time = 800 * MS;
 
 /// Every change of a ledger row, on any timeline, oldest first.
 #[derive(Debug, Default)]
