@@ -233,3 +233,22 @@ fn a_slow_restart_outlasts_its_time_window_unless_a_standby_is_lost() {
         assert_eq!(matches!(turn(&view), Some(RestartAct::End { .. })), !streams);
     }
 }
+
+#[test]
+fn a_delayed_standby_is_back_before_it_streams() {
+    for (delay, expected) in [("0", None), ("1h", Some(RestartAct::Done { node: N2 }))] {
+        let mut state = ordered(&[N2], false, None);
+        state
+            .tags
+            .insert(N2, [("delay".to_owned(), delay.to_owned())].into());
+        act_on(&mut state, RestartAct::Begin { node: N2 });
+        let mut reports = reports(&BOTH);
+        reports[1] = report(N2, standby(at(2, 300), false));
+        reports[1].restarted = Some(Restarted {
+            order: request("order"),
+            held: None,
+            killed: false,
+        });
+        assert_eq!(turn(&coordinator_view(N1, &state, reports)), expected, "{delay}");
+    }
+}

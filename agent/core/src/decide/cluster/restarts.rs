@@ -149,6 +149,10 @@ fn next(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Next> {
     let stopped = last.is_some_and(|last| last.request == order.switchover() && last.succeeded);
     let is_back = if node == holder {
         serves(view, holder)
+    } else if view.state.delay_ms(node) > 0 {
+        // It streams again only after it has replayed the WAL that it holds back.
+        let pg = report.and_then(|report| report.pg.as_ref());
+        pg.is_some_and(|pg| matches!(pg.server, Server::Standby(_)))
     } else {
         streams(view, node)
     };
