@@ -295,10 +295,10 @@ pub fn owned(
         if major >= 15 {
             own("archive_library", String::new(), ARCHIVE);
         }
-        if major >= 17 && user("summarize_wal").is_none() {
+        if major >= 17 && (conf.suspends_summarizer || user("summarize_wal").is_none()) {
             own(
                 "summarize_wal",
-                text("on"),
+                on_off(!conf.suspends_summarizer),
                 "incremental backups need WAL summaries on every member",
             );
         }

@@ -61,6 +61,21 @@ impl Instance {
         Ok(postmaster.pid)
     }
 
+    /// Whether the WAL summarizer is waiting to retry after an error; false if that cannot be determined.
+    ///
+    /// A promotion waits until the old timeline is summarized. After several timeline changes, the summarizer can fail
+    /// at the same position forever, and on every node.
+    pub async fn summarizer_is_failing(&self) -> bool {
+        if self.major() < 17 || self.config().wal_commands.is_none() {
+            return false;
+        }
+        let sql = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE wait_event = 'WalSummarizerError'";
+        let rows = self
+            .control_rows("check the WAL summarizer", sql, SQL_WITHIN)
+            .await;
+        rows.is_ok_and(|rows| !rows.is_empty())
+    }
+
     async fn request_promotion(&self, reserved: TimelineId) -> Result<(), PgError> {
         let instance = self.clone();
         let preparing = tokio::task::spawn_blocking(move || {

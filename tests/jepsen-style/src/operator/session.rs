@@ -162,6 +162,10 @@ impl Session {
         };
         let (end, message) = match output {
             Ok(Ok(output)) if output.status.success() => (End::Succeeded, String::new()),
+            // An overloaded machine can start the command after its scheduled time.
+            Ok(Ok(output)) if one_line(&output.stderr).contains("is in the past") => {
+                (End::Failed, error_text(&output))
+            }
             Ok(Ok(output)) => (End::of_exit_code(output.status.code()), error_text(&output)),
             Ok(Err(error)) => (End::Crashed, error.to_string()),
             Err(End::Hung) => (End::Hung, self.explain().await),
