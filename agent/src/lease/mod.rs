@@ -1,7 +1,7 @@
 //! The lease protocol's runtime: a plain OS thread with a UDP socket.
 //!
 //! *Invariant:* nothing on the thread touches a disk, a resolver, a runtime or a lock that is held across any of them. The
-//! pledge is written by whoever asked for it, before the answer goes out; names are looked up beside ([`agent_ports::names`]).
+//! pledge is written by the requesting task, before the answer goes out; names are looked up beside ([`agent_ports::names`]).
 //! *Invariant:* the thread, and nobody else, ends the server when the lease runs out; it does not ask the driver.
 
 mod addresses;
