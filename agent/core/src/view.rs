@@ -54,7 +54,7 @@ pub struct PgObservation {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_streaming: Option<NotStreaming>,
     /// Logical slots of the primary that would be gone if this standby were promoted.
-    #[serde(default, skip_serializing_if = "MissingSlots::is_none")]
+    #[serde(default, skip_serializing_if = "MissingSlots::is_default")]
     pub missing_slots: MissingSlots,
     /// On a primary: physical slots of readers outside of the cluster, and where their WAL begins; `None` while that is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,9 +73,19 @@ pub struct MissingSlots {
     pub names: Vec<String>,
     /// Copies are ready: the server takes them up when it starts.
     pub at_start: bool,
+    /// The standby has not compared its slots with the primary's since it started, so `names` may be incomplete.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchecked: bool,
 }
 
+/// Replication slots with this prefix belong to the agents.
+pub const SLOT_PREFIX: &str = "pgctl_";
+
 impl MissingSlots {
+    fn is_default(&self) -> bool {
+        *self == MissingSlots::default()
+    }
+
     /// The standby has all that the primary has, as far as is known.
     #[must_use]
     pub fn is_none(&self) -> bool {

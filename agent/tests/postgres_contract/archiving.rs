@@ -1,7 +1,9 @@
 //! What a server is told about its WAL, and a copy of it while nothing can be archived.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
+use agent_core::pg::TimelineId;
 use agent_ports::{ArchiveStream, BackupSource, WalCommands};
+use std::time::Duration;
 
 /// An archiver that never succeeds.
 fn in_vain() -> Option<WalCommands> {
@@ -71,5 +73,28 @@ fn what_runs_at_low_priority_is_the_first_to_go_when_memory_runs_out() {
         let mut command = node.pg.at_low_priority("/bin/cat");
         let said = command.arg("/proc/self/oom_score_adj").output().unwrap();
         assert_eq!(String::from_utf8_lossy(&said.stdout).trim(), "1000", "{said:?}");
+    });
+}
+
+#[test]
+fn a_promotion_wakes_an_idle_wal_summarizer() {
+    on_each_version(|bench| async move {
+        let primary = bench.primary("n1", 2).await;
+        let mut config = bench.config("n2");
+        config.wal_commands = in_vain();
+        let standby = Node::open(config);
+        let source = primary.upstream("n2");
+        standby.pg.base_backup(&source, |_, _| {}).await.unwrap();
+        standby.pg.start(&conf(Some(source))).await.unwrap();
+        let end = primary.pg.current_wal_flush().await.unwrap();
+        standby.until_standby(|view| view.replay >= end).await;
+        // Each wake-up without new WAL doubles the summarizer's sleep, up to 30 s.
+        for _ in 0..12 {
+            standby.value("SELECT pg_reload_conf()").await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let stall = Duration::from_secs(15);
+        let position = standby.pg.promote(TimelineId(3), stall).await.unwrap();
+        assert_eq!(position.timeline, TimelineId(3));
     });
 }

@@ -1,6 +1,6 @@
 use super::{ClusterState, MemberKind, SyncMode};
 use crate::ids::NodeId;
-use crate::view::{ClusterView, Server, StandbyView};
+use crate::view::{ClusterView, SLOT_PREFIX, Server, StandbyView};
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -117,11 +117,29 @@ pub fn fit_for_switchover<'a>(
     Ok(standby)
 }
 
-/// Whether the readers of all logical slots could go on there.
-fn keeps_slots(view: &ClusterView, node: NodeId) -> bool {
-    let report = view.reports.get(&node).map(|(_, report)| report);
-    let pg = report.and_then(|report| report.pg.as_ref());
-    pg.is_some_and(|pg| pg.missing_slots.is_none())
+/// The primary's logical slots that `node` has no copy of.
+///
+/// A standby that has just started has not asked the primary yet. Until it has, every slot in the primary's data
+/// directory counts unless it is known to be physical.
+fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) -> Vec<&'a str> {
+    let server = |node| view.reports.get(&node)?.1.pg.as_ref();
+    let Some(standby) = server(node) else {
+        return Vec::new();
+    };
+    let primary = state.holder.and_then(server);
+    let Some(primary) = primary.filter(|_| standby.missing_slots.unchecked) else {
+        return standby.missing_slots.names.iter().map(String::as_str).collect();
+    };
+    let is_physical = |name: &String| {
+        let outside = primary.outside_slots.as_ref();
+        name.starts_with(SLOT_PREFIX) || outside.is_some_and(|slots| slots.contains_key(name))
+    };
+    let is_copied = |name: &String| standby.slot_names.iter().flatten().any(|own| own == name);
+    let names = primary.slot_names.iter().flatten();
+    names
+        .filter(|name| !is_physical(name) && !is_copied(name))
+        .map(String::as_str)
+        .collect()
 }
 
 /// Whether the readers of all logical slots could go on with `node`.
@@ -129,16 +147,14 @@ fn keeps_slots(view: &ClusterView, node: NodeId) -> bool {
 /// # Errors
 /// They could not; the text says whose place would be lost.
 pub fn keeps_all_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -> Result<(), Unfit> {
-    let report = view.reports.get(&node).map(|(_, report)| report);
-    let missing = report.and_then(|report| Some(&report.pg.as_ref()?.missing_slots));
-    match missing.filter(|missing| !missing.is_none()) {
-        None => Ok(()),
-        Some(missing) => Err(Unfit {
+    match missing_slots(state, view, node).as_slice() {
+        [] => Ok(()),
+        missing => Err(Unfit {
             id: "lacks-logical-slots",
             found: format!(
                 "node \"{}\" lacks logical replication slots ({}): promoting it would lose their positions",
                 state.name_of(node),
-                missing.names.join(", ")
+                missing.join(", ")
             ),
             next: "Wait for the slots to be copied (see \"pgctl explain\"), choose another node, or add \
              --lose-slots."
@@ -178,7 +194,7 @@ pub fn choose_target(
         } else {
             match fit_for_switchover(state, view, &age, node) {
                 Ok(standby) => fit.push((
-                    keeps_slots(view, node),
+                    missing_slots(state, view, node).is_empty(),
                     state.priority(node),
                     standby.replay,
                     standby.position,

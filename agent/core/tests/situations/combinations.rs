@@ -234,6 +234,40 @@ fn a_scheduled_procedure_that_missed_its_window_does_not_run() {
 }
 
 #[test]
+fn a_scheduled_switchover_waits_until_its_target_streams_and_has_the_logical_slots() {
+    let mut state = serving(SyncMode::Quorum);
+    state.planned_switchover = Some(PlannedSwitchover {
+        request: request("night"),
+        to: Some(N2),
+        due: WallTime(DUE),
+    });
+    let starts = |target| {
+        let mut source = primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]);
+        source.slot_names = Some(["pgctl_n2_2", "barman", "reader"].map(str::to_owned).into());
+        source.outside_slots = Some([("barman".to_owned(), at(2, 300).lsn)].into());
+        let reports = vec![
+            well(N1, 1, source),
+            well(N2, 1, target),
+            well(N3, 1, standby(at(2, 300), true)),
+        ];
+        let mut view = coordinator_view(N1, &state, reports);
+        view.wall = WallTime(DUE);
+        matches!(proposal(&view), Some(Command::StartSwitchover { .. }))
+    };
+    let just_started = |slots: &[&str]| {
+        let mut target = standby(at(2, 300), true);
+        target.missing_slots.unchecked = true;
+        target.slot_names = Some(slots.iter().copied().map(str::to_owned).collect());
+        target
+    };
+    assert!(!starts(down()));
+    assert!(!starts(standby(at(2, 300), false)));
+    assert!(!starts(just_started(&[])));
+    assert!(starts(just_started(&["reader"])));
+    assert!(starts(standby(at(2, 300), true)));
+}
+
+#[test]
 fn a_scheduled_switchover_is_dropped_once_its_start_was_rejected() {
     let mut state = serving(SyncMode::Quorum);
     let planned = PlannedSwitchover {

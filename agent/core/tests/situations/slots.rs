@@ -12,6 +12,7 @@ fn lacking(at_start: bool) -> PgObservation {
         missing_slots: MissingSlots {
             names: vec!["reader".to_owned()],
             at_start,
+            unchecked: false,
         },
         ..standby(at(2, 300), true)
     }

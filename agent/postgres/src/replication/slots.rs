@@ -8,8 +8,8 @@ use agent_core::pg::Lsn;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Slots with this prefix are the agent's; of others it only makes copies.
-pub const SLOT_PREFIX: &str = "pgctl_";
+pub use agent_core::view::SLOT_PREFIX;
+
 /// What the slots of a major upgrade begin with.
 pub const UPGRADE_SLOTS: &str = "upgrade_";
 /// The longest name that PostgreSQL keeps, bytes.

@@ -7,6 +7,7 @@ use crate::{Instance, PgError, data_directory::durable_file, sql::status_query, 
 use agent_core::pg::{Lsn, Position, TimelineId};
 use futures::FutureExt;
 use nix::sys::signal::Signal;
+use std::convert::Infallible;
 use std::time::Duration;
 
 /// The file that asks the postmaster for a promotion.
@@ -14,6 +15,10 @@ pub(crate) const PROMOTE_SIGNAL: &str = "promote";
 const DOING: &str = "promote the standby";
 const POLL: Duration = Duration::from_millis(2);
 const SQL_WITHIN: Duration = Duration::from_secs(10);
+/// How often the WAL summarizer is woken during a promotion.
+const WAKE_SUMMARIZER: Duration = Duration::from_millis(50);
+/// The first version with a WAL summarizer.
+const SUMMARIZES: u32 = 17;
 /// How long a checkpoint may make no progress.
 const CHECKPOINT_STALL: Duration = Duration::from_secs(60);
 
@@ -40,7 +45,25 @@ impl Instance {
                 }
             }
         };
-        self.while_writing(DOING, stall, left_recovery).await
+        tokio::select! {
+            position = self.while_writing(DOING, stall, left_recovery) => position,
+            never = self.keep_summarizer_awake() => match never {},
+        }
+    }
+
+    /// The end of recovery waits for the WAL summarizer but does not wake it, and an idle one sleeps for up to 30 s.
+    async fn keep_summarizer_awake(&self) -> Infallible {
+        if self.major() < SUMMARIZES {
+            return std::future::pending().await;
+        }
+        loop {
+            tokio::time::sleep(WAKE_SUMMARIZER).await;
+            for child in self.children() {
+                if child.is_one_of(&["walsummarizer"]) {
+                    child.signal(Signal::SIGUSR1);
+                }
+            }
+        }
     }
 
     /// Asks the server to leave recovery on timeline `reserved`, if it has not been asked or has not done so; gives its postmaster's process id.
@@ -66,7 +89,7 @@ impl Instance {
     /// A promotion waits until the old timeline is summarized. After several timeline changes, the summarizer can fail
     /// at the same position forever, and on every node.
     pub async fn summarizer_is_failing(&self) -> bool {
-        if self.major() < 17 || self.config().wal_commands.is_none() {
+        if self.major() < SUMMARIZES || self.config().wal_commands.is_none() {
             return false;
         }
         let sql = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE wait_event = 'WalSummarizerError'";

@@ -180,7 +180,7 @@ impl Instance {
         };
         let not_streaming = self.not_streaming(&server, glance).await;
         let missing_slots = match &server {
-            Server::Standby(_) => self.copies().missing(),
+            Server::Standby(_) => self.copies().missing(self.process().pid()),
             _ => MissingSlots::default(),
         };
         let lowered = match &server {

@@ -1,7 +1,7 @@
 //! Begins a switchover that was planned, when its time has come.
 
 use super::{ClusterAction, CoordinatorView};
-use crate::cluster::{Command, ProcedureKind, choose_target, keeps_all_slots};
+use crate::cluster::{Command, ProcedureKind, choose_target, fit_for_switchover, keeps_all_slots};
 use crate::decide::Decision;
 use crate::time::WallTime;
 
@@ -39,7 +39,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         Some(view.now.since(*at))
     };
     let to = match planned.to {
-        Some(to) => Ok(to),
+        Some(to) => fit_for_switchover(&view.state, &view.reports, age, to).map(|_| to),
         None => choose_target(&view.state, &view.reports, age),
     };
     let target = to.and_then(|to| keeps_all_slots(&view.state, &view.reports, to).map(|()| to));

@@ -56,6 +56,8 @@ pub(crate) struct Copies(Mutex<Inner>);
 #[derive(Default)]
 struct Inner {
     asked: Option<Instant>,
+    /// The postmaster whose slots were last compared with the primary's.
+    compared: Option<i32>,
     /// The primary that was asked, and what it has had since.
     known: (Option<Upstream>, BTreeSet<String>),
     /// Since when a slot of the primary's has had no copy here.
@@ -106,11 +108,12 @@ impl Copies {
         };
     }
 
-    pub(crate) fn missing(&self) -> MissingSlots {
+    pub(crate) fn missing(&self, postmaster: Option<i32>) -> MissingSlots {
         let inner = self.lock();
         MissingSlots {
             names: inner.missing.keys().cloned().collect(),
             at_start: !inner.staged.is_empty(),
+            unchecked: inner.compared != postmaster,
         }
     }
 }
@@ -136,9 +139,11 @@ impl Instance {
             }
             inner.asked = Some(Instant::now());
         }
+        let postmaster = self.process().pid();
         let session = self.session(&[], WITHIN).await?;
         let Some(terms) = terms(&session).await? else {
             self.copies().forget();
+            self.copies().lock().compared = postmaster;
             return Ok(());
         };
         let source = self.open_source(primary).await?;
@@ -167,6 +172,7 @@ impl Instance {
                 (name, since.unwrap_or_else(Instant::now))
             };
             inner.missing = missing.map(since).collect();
+            inner.compared = postmaster;
             found
         };
         for name in &found.remove {
