@@ -3,7 +3,7 @@
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, node_view, primary, report, request, serving, standby, well,
 };
-use agent_core::cluster::{ClusterState, Command, RestartAct, SwitchoverPhase, SyncMode};
+use agent_core::cluster::{ClusterState, Command, FEATURE_LEVEL, RestartAct, SwitchoverPhase, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
 use agent_core::decide::node::{self, NodeAction};
 use agent_core::ids::{Epoch, NodeId};
@@ -238,6 +238,7 @@ fn a_slow_restart_outlasts_its_time_window_unless_a_standby_is_lost() {
 fn a_delayed_standby_is_back_before_it_streams() {
     for (delay, expected) in [("0", None), ("1h", Some(RestartAct::Done { node: N2 }))] {
         let mut state = ordered(&[N2], false, None);
+        state.level = FEATURE_LEVEL;
         state
             .tags
             .insert(N2, [("delay".to_owned(), delay.to_owned())].into());
