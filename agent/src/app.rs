@@ -9,14 +9,14 @@ use crate::driver::node::{Guards, Node, Start};
 use crate::driver::supervision::SupervisionService;
 use crate::driver::{
     Clock, DriverDevices, DriverOverview, DriverServer, announce, certificate, follow_state, node_loop, note,
-    passwords, publisher, reporter, take_up_restored, watchman,
+    passwords, publisher, reporter, take_up_restored, upgrading, watchman,
 };
 use crate::guard_command::kill_by;
 use crate::lease::{self, Fences, Lease};
 use crate::neighbours::{Hooks, PoolerNews, Poolers};
 use crate::server_config::{credentials, member, names_of_server, server_config};
 use crate::stopping::{self, EndsWith, Stoppable, consensus_failed, ended_without_a_word, give_up};
-use crate::upgrade::{NodeFile, UpgradeService, Upgrades};
+use crate::upgrade::{NodeFile, Replaced, UpgradeService, Upgrades, forward_ports};
 use crate::{endpoints, incarnation, notify, telemetry};
 use agent_api::control::ControlService;
 use agent_api::http::{HttpLimits, HttpServer};
@@ -55,7 +55,11 @@ use trust::Door;
 ///
 /// # Errors
 /// What kept it from starting, or made it stop, and what to do about it.
-pub fn run(file: &NodeFile, ends_with: EndsWith) -> anyhow::Result<()> {
+pub fn run(file: &NodeFile) -> anyhow::Result<()> {
+    let ends_with = match file.beside {
+        Some(_) => EndsWith::StandardInput,
+        None => EndsWith::Signals,
+    };
     let config = &file.config;
     make_state_dir(&config.node.state_dir)?;
     let incarnation = incarnation::next(&config.node.state_dir).with_context(|| {
@@ -227,7 +231,9 @@ impl Agent<'_> {
         upgrading.open(upgrade);
         admitting.open(clients);
         run_task(&mut tasks, upgrades.clone().run(stop.clone()));
-        run_task(&mut tasks, upgrades.keep_new_side(stop.clone()));
+        run_task(&mut tasks, upgrades.clone().pass_state_on(stop.clone()));
+        let new_side = upgrades.keep_new_side(stop.clone());
+        tasks.spawn(async move { Ok(new_side.await?) });
         self.tell_neighbours(&node, &stop, &mut tasks);
         if let Some(told) = told {
             // Set once, here.
@@ -279,10 +285,16 @@ impl Agent<'_> {
             }
             None => ended,
         };
-        notify::stopping();
+        // To systemd, an agent that executes itself again keeps running.
+        let is_replaced = ended.as_ref().is_err_and(anyhow::Error::is::<Replaced>);
+        if !is_replaced {
+            notify::stopping();
+        }
         if let Err(error) = &ended {
             // An agent that cannot take part in decisions must not keep a lease, nor a writable server.
-            tracing::error!("{error:#}; releasing the lease of this node");
+            if !is_replaced {
+                tracing::error!("{error:#}; releasing the lease of this node");
+            }
             give_up(&node).await;
         } else if let Some(watchdog) = &node.watchdog {
             watchdog.stop();
@@ -304,6 +316,23 @@ impl Agent<'_> {
         let _ = node
             .hooks
             .set(Hooks::start(self.config.hooks.clone(), node.consensus.clone()));
+        run_task(
+            tasks,
+            upgrading::run_hooks_when_clients_move(node.clone(), stop.clone()),
+        );
+        if self.file.beside.is_some() {
+            run_task(
+                tasks,
+                upgrading::follow_old_configuration(node.clone(), stop.clone()),
+            );
+        } else {
+            let reporting = node.clone();
+            let report = move |error| reporting.report_effect(Effect::ForwardedPorts, error);
+            run_task(
+                tasks,
+                forward_ports(self.file.clone(), node.consensus.clone(), report, stop.clone()),
+            );
+        }
         if let Some(addresses) = self
             .config
             .addresses
@@ -385,6 +414,9 @@ impl Agent<'_> {
     fn open_server(&self, postgres: &Postgres) -> anyhow::Result<(Instance, Fencer)> {
         let config = server_config(self.config, postgres, self.wal_commands(postgres)?);
         let instance = Instance::open(config, credentials(&ClusterState::default()))?;
+        if let Some(old) = self.file.beside.as_ref().and_then(|it| it.old_server.clone()) {
+            instance.succeed(old);
+        }
         if let Some(secret) = &self.connector.trust.credentials {
             instance.set_certificate(secret.server_certificate(&names_of_server(self.config, postgres))?)?;
         }

@@ -3,14 +3,14 @@
 use agent::config::{self, ConfigError, Loaded};
 use agent::guard_command::GuardArguments;
 use agent::server_config::server_config;
-use agent::stopping::EndsWith;
-use agent::upgrade::NodeFile;
+use agent::upgrade::{Beside, NodeFile, Replaced, retire_old_server};
 use agent::{app, credentials, telemetry};
 use agent_consensus::TooOld;
 use agent_consensus::store::OpenError;
 use agent_postgres::refused_settings;
 use clap::{Parser, Subcommand};
 use std::io::{ErrorKind, Write};
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -88,15 +88,7 @@ fn main() -> ExitCode {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    let ends_with = match arguments.beside {
-        true => EndsWith::StandardInput,
-        false => EndsWith::Signals,
-    };
-    let file = NodeFile {
-        path: arguments.config,
-        config: loaded.config,
-    };
-    match app::run(&file, ends_with) {
+    match run(arguments, loaded) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -105,6 +97,28 @@ fn main() -> ExitCode {
             }
             exit_code(&error)
         }
+    }
+}
+
+fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
+    retire_old_server(&loaded)?;
+    let beside = arguments.beside.then(|| Beside::apply(&mut loaded.config));
+    let file = NodeFile {
+        path: arguments.config,
+        beside: beside.transpose()?,
+        config: loaded.config,
+    };
+    match app::run(&file) {
+        Err(error) if error.is::<Replaced>() => {
+            tracing::info!("{error}");
+            let mut line = std::env::args_os();
+            // The process keeps the name of the file, which `/proc/self/exe` would replace.
+            let program = std::env::current_exe().ok().filter(|path| path.exists());
+            let mut command = std::process::Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+            let error = command.arg0(line.next().unwrap_or_default()).args(line).exec();
+            Err(anyhow::Error::new(error).context("could not restart the agent"))
+        }
+        ended => ended,
     }
 }
 

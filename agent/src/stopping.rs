@@ -39,16 +39,16 @@ pub enum EndsWith {
     StandardInput,
 }
 
-/// Comes back when standard input is at its end; never, if that is nobody's word.
-async fn left_alone(ends_with: EndsWith) {
+/// Comes back when standard input is at its end; never, if that is nobody's word. Any input asks to stop the server too.
+async fn left_alone(ends_with: EndsWith) -> bool {
     let (sender, ended) = tokio::sync::oneshot::channel();
     if ends_with == EndsWith::StandardInput {
         // Not on the runtime's own threads, which would be waited for at the end.
         std::thread::spawn(move || {
-            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-            sender.send(())
+            let read = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            sender.send(read.is_ok_and(|bytes| bytes > 0))
         });
-        let _ = ended.await;
+        ended.await == Ok(true)
     } else {
         std::future::pending().await
     }
@@ -63,16 +63,19 @@ pub fn on_signal(running: Stoppable, ends_with: EndsWith) -> anyhow::Result<watc
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::spawn(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-            () = left_alone(ends_with) => {}
-        }
+        let moves = tokio::select! {
+            _ = terminate.recv() => false,
+            _ = interrupt.recv() => false,
+            moves = left_alone(ends_with) => moves,
+        };
         let asked = tokio::task::spawn_blocking(service_manager::stops_the_machine).await;
-        if matches!(asked, Ok(true)) {
-            tracing::info!(
-                "host is shutting down: stopping PostgreSQL, after a switchover if it is the primary"
-            );
+        if moves || matches!(asked, Ok(true)) {
+            let why = if moves {
+                "node is moving to other ports"
+            } else {
+                "host is shutting down"
+            };
+            tracing::info!("{why}: stopping PostgreSQL, after a switchover if it is the primary");
             tokio::select! {
                 () = running.stop() => {}
                 never = notify::keep_stopping() => match never {},

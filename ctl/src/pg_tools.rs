@@ -10,9 +10,38 @@ pub struct PostgresSection {
     pub os_user: Option<String>,
     superuser: Option<String>,
     bin_dir: Option<PathBuf>,
+    data_dir: Option<PathBuf>,
+    /// The binaries of the versions that have replaced the configured one.
+    #[serde(skip)]
+    newer_bin_dirs: Vec<PathBuf>,
+}
+
+/// The agent's `successor.toml`, which overrides `node.toml` after a major upgrade.
+#[derive(Deserialize)]
+struct Successor {
+    state_dir: PathBuf,
+    data_dir: Option<PathBuf>,
+    bin_dir: Option<PathBuf>,
 }
 
 impl PostgresSection {
+    /// Applies the major upgrades that are recorded below the node's state directory.
+    pub fn follow_upgrades(&mut self, state_dir: &Path) {
+        let text = limits::read_to_string(state_dir.join("successor.toml")).ok();
+        let successor = text.and_then(|text| toml::from_str::<Successor>(&text).ok());
+        if let Some(successor) = successor.filter(|it| it.state_dir.parent() == Some(state_dir)) {
+            self.data_dir = successor.data_dir;
+            self.newer_bin_dirs.extend(successor.bin_dir);
+            self.follow_upgrades(&successor.state_dir);
+        }
+    }
+
+    /// The system identifier of this node's data directory, if it can be read.
+    pub fn system_id(&self) -> Option<u64> {
+        let control = limits::read(self.data_dir.as_ref()?.join("global/pg_control")).ok()?;
+        control.first_chunk().copied().map(u64::from_ne_bytes)
+    }
+
     pub fn superuser(&self) -> &str {
         self.superuser.as_deref().unwrap_or("postgres")
     }
@@ -23,7 +52,8 @@ impl PostgresSection {
             format!("/usr/lib/postgresql/{major}/bin"),
             format!("/usr/pgsql-{major}/bin"),
         ];
-        let mut candidates = self.bin_dir.iter().cloned().chain(packaged.map(PathBuf::from));
+        let own = self.bin_dir.iter().chain(&self.newer_bin_dirs);
+        let mut candidates = own.cloned().chain(packaged.map(PathBuf::from));
         candidates.find(|directory| major_version(directory) == Some(major))
     }
 

@@ -33,10 +33,16 @@ pub struct Which {
 /// What of a node's configuration counts here.
 #[derive(Deserialize)]
 struct NodeFile {
+    node: Option<NodeSection>,
     archive: Option<ArchiveSection>,
     cluster: Option<ClusterSection>,
     #[serde(default)]
     postgres: PostgresSection,
+}
+
+#[derive(Deserialize)]
+struct NodeSection {
+    state_dir: Option<PathBuf>,
 }
 
 #[derive(Deserialize)]
@@ -98,7 +104,13 @@ impl Which {
     /// # Errors
     /// The file cannot be read.
     pub fn postgres(&self) -> Result<PostgresSection, Failure> {
-        Ok(self.parse()?.postgres)
+        let NodeFile {
+            node, mut postgres, ..
+        } = self.parse()?;
+        if let Some(state_dir) = node.and_then(|node| node.state_dir) {
+            postgres.follow_upgrades(&state_dir);
+        }
+        Ok(postgres)
     }
 
     /// The repository's configuration, and the cluster's name where the file has it.
@@ -183,7 +195,10 @@ impl Which {
             ))
         })?;
         let lines = repository.lines(&cluster).await.map_err(refused)?;
-        let line = match (&self.incarnation, lines.as_slice()) {
+        // After a major upgrade, the name has an incarnation for each version. This node's own is meant.
+        let own = self.postgres()?.system_id().map(|id| id.to_string());
+        let own = own.filter(|id| lines.iter().any(|line| line.incarnation() == id));
+        let line = match (self.incarnation.as_ref().or(own.as_ref()), lines.as_slice()) {
             (Some(id), lines) => lines.iter().find(|line| line.incarnation() == id).cloned(),
             (None, [only]) => Some(only.clone()),
             (None, []) => None,

@@ -130,8 +130,15 @@ groups:
         annotations:
           summary: "The agent on {{ $labels.name }} accepts all requests without authentication"
           action: "Enable authentication as described in docs/security.md."
+      - alert: PgctlUpgradeAtRisk
+        expr: pgctl_upgrade_replication_failing == 1 or pgctl_upgrade_rollback_possible == 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Replication between the versions of {{ $labels.scope }} has stopped"
+          action: "Run `pgctl upgrade status`."
       - alert: PgctlCheckFailing
-        expr: pgctl_check_failing{check=~"poolers-respond|virtual-ip-works|passwords-applied|commits-reach-another-site"} == 1
+        expr: pgctl_check_failing{check=~"poolers-respond|virtual-ip-works|ports-are-forwarded|passwords-applied|commits-reach-another-site"} == 1
         for: 5m
         labels: { severity: ticket }
         annotations:

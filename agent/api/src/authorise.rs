@@ -305,7 +305,7 @@ mod tests {
             let path = format!("{}/../../proto/proto/{name}.proto", env!("CARGO_MANIFEST_DIR"));
             calls(&std::fs::read_to_string(path).expect("a definition"))
         };
-        let among_agents = ["SwitchWal", "FetchWal", "Admit"];
+        let among_agents = ["SwitchWal", "FetchWal", "Admit", "Inherit"];
         for path in ["control", "archive", "procedure", "rollout", "upgrade"]
             .into_iter()
             .flat_map(proto)

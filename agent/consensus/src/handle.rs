@@ -92,6 +92,14 @@ impl ConsensusHandle {
         let mut last = "no Raft leader is known".to_owned();
         let mut taken: Option<String> = None;
         let mut tried = false;
+        // The leader cannot reach a node whose address has changed, so that node must search for the leader.
+        let announces =
+            matches!(&change, Change::Propose(it) if matches!(**it, Command::AnnounceMember { .. }));
+        let members: Vec<NodeId> = match announces {
+            true => self.node.view.state().members.keys().copied().collect(),
+            false => Vec::new(),
+        };
+        let mut guesses = members.into_iter().cycle();
         loop {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() || (tried && left < LEAST) {
@@ -103,8 +111,9 @@ impl ConsensusHandle {
                     },
                 });
             }
+            let guess = guesses.next().filter(|_| tried);
             tried = true;
-            let outcome = match self.node.raft_leader() {
+            let outcome = match guess.or(self.node.raft_leader()) {
                 Some(leader) if leader != self.node.id() => {
                     self.forward(leader, &change, left.min(ATTEMPT)).await
                 }

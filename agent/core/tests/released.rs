@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 const RELEASED: &str = include_str!("released/0b0d566.txt");
 
 /// Variants that only a feature level above 0 allows to be written, and where that is seen to.
-const LATER_VARIANTS: [&str; 14] = [
+const LATER_VARIANTS: [&str; 15] = [
     // The command that raises it, proposed when every agent has said that it understands it.
     "Command::RaiseLevel",
     // From level 2 on: the services of upgrades ask for it.
@@ -34,6 +34,7 @@ const LATER_VARIANTS: [&str; 14] = [
     "Command::RecordPoolerPause",
     "Command::CancelSwitchover",
     "Command::Procedure",
+    "Command::Inherit",
 ];
 
 /// Fields that are written at level 0 as well. They stand in reports alone, of which older agents ignore what they do not know, and

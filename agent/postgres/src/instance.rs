@@ -48,6 +48,7 @@ struct Inner {
     refused: Refused,
     copies: Copies,
     trials: Trials,
+    old_server: std::sync::OnceLock<crate::OldServer>,
 }
 
 /// Which configuration the running server was seen to have in force.
@@ -97,6 +98,7 @@ impl Instance {
                 refused: Refused::default(),
                 copies: Copies::default(),
                 trials: Trials::default(),
+                old_server: std::sync::OnceLock::new(),
                 config,
             }),
         })
@@ -167,6 +169,15 @@ impl Instance {
     #[must_use]
     pub fn killer(&self) -> TreeKiller {
         TreeKiller::new(Arc::clone(&self.inner.target))
+    }
+
+    /// Makes this the new server of a major upgrade, which takes its configuration from `old`. Only the first call counts.
+    pub fn succeed(&self, old: crate::OldServer) {
+        self.inner.old_server.get_or_init(|| old);
+    }
+
+    pub(crate) fn old_server(&self) -> Option<&crate::OldServer> {
+        self.inner.old_server.get()
     }
 
     pub(crate) fn config(&self) -> &InstanceConfig {

@@ -33,6 +33,7 @@ pub use data_directory::volumes::reject_empty_mount_point;
 pub use error::PgError;
 pub use instance::Instance;
 pub use major_upgrade::pg_upgrade::{Progress, Successor};
+pub use major_upgrade::predecessor::OldServer;
 pub use processes::binaries::{SUPPORTED, find_programs};
 pub use processes::kill::{KillFailed, KillReport, TreeKiller};
 pub use processes::program_progress::while_program_works;

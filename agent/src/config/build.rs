@@ -127,7 +127,24 @@ fn cluster(reader: &mut Reader) -> Option<Cluster> {
         members,
         refuses_clients: reader.truth("cluster.refuses_clients"),
         awaits_data: reader.truth("cluster.awaits_data"),
+        forward_port_offsets: forward_port_offsets(reader),
         follows: follows(reader),
+    })
+}
+
+fn forward_port_offsets(reader: &mut Reader) -> Vec<u16> {
+    const KEY: &str = "cluster.forward_port_offsets";
+    let offset = |value| {
+        super::reader::scalar(value)?
+            .parse()
+            .ok()
+            .filter(|offset| *offset > 0)
+    };
+    let list = reader.list(KEY);
+    let offsets: Option<Vec<u16>> = list.iter().map(offset).collect();
+    offsets.unwrap_or_else(|| {
+        reader.not_allowed(KEY);
+        Vec::new()
     })
 }
 

@@ -86,6 +86,16 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
             toml::Value::Boolean(config.cluster.awaits_data),
         ),
         (
+            "cluster.forward_port_offsets",
+            config
+                .cluster
+                .forward_port_offsets
+                .iter()
+                .map(|it| i64::from(*it))
+                .collect::<Vec<_>>()
+                .into(),
+        ),
+        (
             "cluster.follows",
             text(
                 &config

@@ -66,6 +66,13 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
          bootstrap.",
     ),
     (
+        "cluster.forward_port_offsets",
+        "a list of numbers",
+        "[]",
+        "After a major upgrade, also accept PostgreSQL and HTTP connections on the ports that are lower by \
+         these numbers. Set by `pgctl upgrade`.",
+    ),
+    (
         "cluster.follows",
         "a connection string",
         "",

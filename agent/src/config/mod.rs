@@ -19,6 +19,7 @@ mod problem;
 mod reader;
 mod reference;
 mod secrets;
+pub mod successor;
 
 #[cfg(test)]
 mod odd_text_tests;
@@ -49,6 +50,8 @@ pub struct Loaded {
     pub config: NodeConfig,
     /// What is allowed and probably not meant; for the log and for `--check-config`.
     pub warnings: Vec<String>,
+    /// The state directory of the cluster that the last major upgrade has replaced.
+    pub replaced: Option<std::path::PathBuf>,
     origins: BTreeMap<String, String>,
 }
 
@@ -90,7 +93,7 @@ pub fn load(
         file: file.clone(),
         error,
     })?;
-    let mut loaded = parse(&file, &text, environment)?;
+    let mut loaded = successor::parse(&file, &text, environment.into_iter().collect())?;
     let readable = secrets::readable_files(path, &loaded);
     loaded.warnings.extend(readable);
     loaded
@@ -130,6 +133,7 @@ pub fn parse(
         Some((config, warnings)) if problems.is_empty() => Ok(Loaded {
             config,
             warnings,
+            replaced: None,
             origins,
         }),
         _ => Err(ConfigError::Invalid { problems }),

@@ -69,6 +69,8 @@ pub struct Cluster {
     pub refuses_clients: bool,
     /// It is founded without a database, which is brought to one of its nodes.
     pub awaits_data: bool,
+    /// The distances to the ports of the clusters that this one has replaced, the most recent one first.
+    pub forward_port_offsets: Vec<u16>,
     /// It is founded as a copy of another cluster, which it follows.
     pub follows: Option<OtherSite>,
 }

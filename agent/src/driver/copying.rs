@@ -115,11 +115,6 @@ async fn came(node: &Node, epoch: Epoch, by: Option<Rung>) -> Result<(), Perform
 }
 
 fn is_holder(state: &ClusterState, from: &Upstream) -> bool {
-    let address = state
-        .holder
-        .and_then(|holder| state.members.get(&holder))
-        .and_then(|member| member.postgres.rsplit_once(':'));
-    address.is_some_and(|(host, port)| {
-        host.trim_matches(['[', ']']) == from.host && port.parse() == Ok(from.port)
-    })
+    let address = state.holder.and_then(|holder| state.replication_address(holder));
+    address == Some((from.host.as_str(), from.port))
 }

@@ -33,6 +33,7 @@ mod state_follower;
 mod stonith;
 pub mod supervision;
 mod switchover;
+pub mod upgrading;
 pub mod wal_backlog;
 pub mod watchman;
 

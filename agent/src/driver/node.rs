@@ -304,8 +304,15 @@ impl Node {
 
     /// Tells the operator's programs; waits only for those that are marked so.
     pub(super) async fn tell(&self, moment: Moment) {
-        if let Some(hooks) = self.hooks.get() {
-            hooks.tell(moment, self.consensus.state().epoch).await;
+        let state = self.consensus.state();
+        // Hooks direct clients, and a cluster that rejects them must not attract them.
+        let concerns_clients = !matches!(moment, Moment::BeforeRestart | Moment::Restart);
+        if let Some(hooks) = self
+            .hooks
+            .get()
+            .filter(|_| !concerns_clients || state.clients.refused.is_none())
+        {
+            hooks.tell(moment, state.epoch).await;
         }
     }
 

@@ -460,7 +460,7 @@ fn look_after_slots(node: &Arc<Node>, server: &ServerSide, state: &ClusterState)
             .map_err(|error| error.to_string())
     });
     let primary = state.holder.filter(|holder| *holder != node.id());
-    let primary = primary.and_then(|holder| Some((holder, state.members.get(&holder)?.server()?)));
+    let primary = primary.and_then(|holder| Some((holder, state.replication_address(holder)?)));
     if let Some((holder, (host, port))) = primary {
         let primary = Upstream {
             host: host.to_owned(),

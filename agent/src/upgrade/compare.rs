@@ -1,7 +1,8 @@
 //! Compares a table on both sides while clients write to it.
 //!
-//! Rows are sorted into buckets by their keys, and each bucket has a count and a sum of hashes. Replication is a moment behind, so that
-//! buckets with fresh rows differ for that moment. Each bucket has to be seen equal once; one that never is holds a difference.
+//! Rows are sorted into buckets by their keys, and each bucket has a count and a sum of hashes. If two scans differ, a short
+//! lock gives both servers snapshots of the same moment, and the result is exact. If the lock is not available, each bucket has
+//! to be seen equal once.
 
 use super::Upgrades;
 use super::primary::{Primary, asked};
@@ -18,6 +19,8 @@ const ROUNDS: usize = 10;
 const BETWEEN: Duration = Duration::from_millis(300);
 /// How far behind the side that follows may be.
 const IN_STEP_WITHIN: Duration = Duration::from_secs(60);
+/// The longest that writers wait for the lock, and then for replication.
+const LOCK_WITHIN: Duration = Duration::from_millis(200);
 /// Values are compared as text, and must be written alike by both versions.
 const ALIKE: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
     SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = pg_catalog";
@@ -61,8 +64,7 @@ pub(super) async fn next(
         } else {
             ""
         };
-        let tables = tables(from, database).await?;
-        if let Some(next) = tables.iter().find(|table| table.as_str() > after) {
+        if let Some(next) = &table_after(from, database, after).await? {
             let compared = table(from, to, database, next).await?;
             return Ok(Some(CompareReply {
                 database: database.name.clone(),
@@ -75,16 +77,41 @@ pub(super) async fn next(
     Ok(None)
 }
 
-/// The tables of a database that are replicated, as SQL writes them.
-async fn tables(from: &Primary, database: &Database) -> Result<Vec<String>, String> {
-    let session = from.open(&database.name).await?;
-    let sql = "SELECT name FROM (SELECT format('%I.%I', schemaname, tablename) AS name FROM pg_publication_tables \
-               WHERE pubname = 'pgctl_upgrade' AND schemaname <> 'pgctl_upgrade') t ORDER BY name COLLATE \"C\"";
-    let rows = asked(&session, sql).await?;
-    Ok(rows
-        .into_iter()
-        .filter_map(|row| row.into_iter().next()?)
-        .collect())
+/// The next replicated table, as SQL writes it.
+async fn table_after(from: &Primary, database: &Database, after: &str) -> Result<Option<String>, String> {
+    let after = match after {
+        "" => "0".to_owned(),
+        name => format!("{}::regclass", agent_postgres::sql_literal(name)),
+    };
+    let sql = format!(
+        "SET search_path = pg_catalog; SELECT prrelid::regclass FROM pg_publication_rel WHERE prrelid > {after} \
+         AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = 'pgctl_upgrade') \
+         AND prrelid <> 'pgctl_upgrade.mark'::regclass ORDER BY prrelid LIMIT 1"
+    );
+    let rows = asked(&from.open(&database.name).await?, &sql).await?;
+    Ok(rows.into_iter().flatten().flatten().next())
+}
+
+/// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
+async fn share_a_moment(
+    publisher: &Primary,
+    (from, to): (&Session, &Session),
+    database: &Database,
+    table: &str,
+) -> Result<(), String> {
+    let locker = publisher.open(&database.name).await?;
+    // The server releases the lock even if this agent stalls.
+    let limit = LOCK_WITHIN.as_millis();
+    let lock = format!(
+        "SET lock_timeout = {limit}; SET idle_in_transaction_session_timeout = {}; BEGIN; LOCK ONLY {table} IN SHARE MODE",
+        2 * limit
+    );
+    asked(&locker, &lock).await?;
+    turnover::pass_a_mark(from, to, database, Mark::Comparison, LOCK_WITHIN).await?;
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+    tokio::try_join!(asked(from, snapshot), asked(to, snapshot))?;
+    // Success proves that the lock was held until now.
+    asked(&locker, "COMMIT").await.map(drop)
 }
 
 async fn table(
@@ -109,6 +136,15 @@ async fn table(
             tokio::time::sleep(BETWEEN).await;
         }
         turnover::pass_a_mark(&from, &to, database, Mark::Comparison, IN_STEP_WITHIN).await?;
+        let is_exact = open.is_some()
+            && share_a_moment(publisher, (&from, &to), database, table)
+                .await
+                .is_ok();
+        if is_exact {
+            open = None;
+        } else if open.is_some() {
+            tokio::try_join!(asked(&from, "ROLLBACK"), asked(&to, "ROLLBACK"))?;
+        }
         let (here, there) =
             tokio::try_join!(buckets(publisher, &from, &sql), buckets(subscriber, &to, &sql))?;
         rows = here
@@ -125,7 +161,7 @@ async fn table(
                 all.into_iter().filter(differs).cloned().collect::<Vec<_>>()
             }
         };
-        let done = left.is_empty();
+        let done = left.is_empty() || is_exact;
         let progressed = open.as_ref().is_some_and(|open| left.len() < open.len());
         fruitless = if progressed { 0 } else { fruitless + 1 };
         open = Some(left);

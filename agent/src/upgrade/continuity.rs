@@ -207,28 +207,28 @@ async fn set_synchronous_commit(session: &Session, mode: &str) -> Result<(), Str
 }
 
 impl Link<'_> {
-    /// Makes the subscription synchronous if it keeps up, and asynchronous if it does not.
-    pub async fn adapt_commits(&self) -> Result<(), String> {
+    /// Makes the subscription synchronous if it keeps up, and asynchronous if it does not. Returns whether it keeps up.
+    pub async fn adapt_commits(&self) -> Result<bool, String> {
         let name = &self.database.name;
         let (from, to) = (self.from.open(name).await?, self.to.open(name).await?);
         let Some(commits) = verify(self.to, &to).await? else {
-            return Ok(());
+            return Ok(false);
         };
         let keeps_up = || pass_a_mark(&from, &to, self.database, Mark::Turnover, MAX_SYNCHRONOUS_LAG);
         if commits == Commits::Asynchronous {
             make_asynchronous(&to).await?;
             if keeps_up().await.is_err() {
-                return Ok(());
+                return Ok(false);
             }
             set_synchronous_commit(&to, "on").await?;
         }
         // The mark also proves that the apply worker has finished its last asynchronous transaction.
         if keeps_up().await.is_ok() {
-            return record_baseline(&to, Commits::Synchronous).await;
+            return record_baseline(&to, Commits::Synchronous).await.map(|()| true);
         }
         // A publisher that is down says nothing about the subscriber's speed.
         text(&from, DOING, "SELECT 1").await?;
-        make_asynchronous(&to).await
+        make_asynchronous(&to).await.map(|()| false)
     }
 }
 

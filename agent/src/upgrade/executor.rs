@@ -1,12 +1,14 @@
 //! The steps of an upgrade by logical replication, on the old cluster's primary.
 
+use super::health::Replication;
 use super::link::{self, Begins, Link};
 use super::primary::{Primary, asked, connect, new_cluster};
 use super::schema::{self, Database, Programs};
 use super::service::tell_new_side;
-use super::{Upgrades, programs_of, room, takedown, turnover};
+use super::{Upgrades, programs_of, room, takedown, turnover, unvalidated};
 use agent_core::cluster::{
-    ClusterState, ProcedureKind, StepError, Upgrade, UpgradeAct, UpgradeOrder, UpgradePhase, WorkUnit,
+    ClusterState, ProcedureKind, StepError, Upgrade, UpgradeAct, UpgradeHealth, UpgradeOrder, UpgradePhase,
+    WorkUnit,
 };
 use agent_core::ids::Epoch;
 use agent_core::redact;
@@ -100,9 +102,8 @@ impl Job<'_> {
         let databases = self.databases(&old).await?;
         if self.upgrade.copies_files {
             self.subscribe_after_the_copy(&old, &new, &databases).await?;
-            return Ok(self.see_how_much_is_copied(&old, &new, &databases).await?);
+            return self.see_how_much_is_copied(&old, &new, &databases).await;
         }
-        programs.carry_globals(&old, &new).await?;
         for database in &databases {
             let session = old.open(&database.name).await?;
             schema::prepare(&session, &system_id, self.state.level).await?;
@@ -121,7 +122,7 @@ impl Job<'_> {
                 link.subscribe(Begins::WithACopy).await?;
             }
         }
-        Ok(self.see_how_much_is_copied(&old, &new, &databases).await?)
+        self.see_how_much_is_copied(&old, &new, &databases).await
     }
 
     async fn see_how_much_is_copied(
@@ -129,7 +130,7 @@ impl Job<'_> {
         old: &Primary,
         new: &Primary,
         databases: &[Database],
-    ) -> Result<(), String> {
+    ) -> Result<(), StepError> {
         let (mut tables, mut ready, mut errors) = (0, 0, 0);
         for database in databases {
             let link = Link {
@@ -146,24 +147,23 @@ impl Job<'_> {
             .meters
             .update(ProcedureKind::Upgrade, WorkUnit::Tables, ready, Some(tables));
         if ready < tables {
-            let trouble = match errors {
-                0 => String::new(),
-                errors => format!("; {errors} errors, see the server log of the new cluster's primary"),
+            let seen = if errors > 0 {
+                Replication::CopyHadErrors
+            } else {
+                Replication::Advances
             };
-            self.note(
-                &format!("{ready} of {tables} tables are copied{trouble}"),
-                false,
-                None,
-            )
-            .await;
+            self.report_health((old, new), seen, false).await?;
+            self.note(&format!("{ready} of {tables} tables are copied"), false, None)
+                .await;
             return Ok(());
         }
         for database in databases {
             let session = new.open(&database.name).await?;
+            unvalidated::restore(&old.open(&database.name).await?, &session).await?;
             asked(&session, "ANALYZE").await?;
         }
         adapt_commits(old, new, databases).await?;
-        self.reach(UpgradePhase::Following).await
+        Ok(self.reach(UpgradePhase::Following).await?)
     }
 
     /// Every table is there. Nothing is to be done, unless the old cluster has lost what the new one needs.
@@ -187,7 +187,8 @@ impl Job<'_> {
         }
         // Of a cutover that was undone, or a rollback whose end nobody saw, something may be left.
         turnover::reverse(&old, &new, &databases).await?;
-        Ok(adapt_commits(&old, &new, &databases).await?)
+        let seen = adapt_commits(&old, &new, &databases).await?;
+        self.report_health((&old, &new), seen, false).await
     }
 
     fn out_of_room(&self) -> Option<String> {
@@ -256,6 +257,12 @@ impl Job<'_> {
                     .or_else(|| diverged.then(|| link::Gap::PublisherLostCommits(database.name.clone())))
             {
                 let why = format!("rollback is no longer possible: {gap}; run `pgctl upgrade finish`");
+                let health = UpgradeHealth {
+                    lag_bytes: None,
+                    error: Some(gap.to_string()),
+                    can_roll_back: Some(false),
+                };
+                self.record_health(health).await;
                 if ordered.is_some() {
                     self.note(&why, true, None).await;
                     return Ok(());
@@ -263,11 +270,18 @@ impl Job<'_> {
                 return Err(StepError::needs_operator(why));
             }
         }
-        Ok(match ordered {
-            Some(UpgradeOrder::Rollback) => self.roll_back().await,
-            Some(UpgradeOrder::Finish) => self.reach(UpgradePhase::Finishing).await,
-            _ => adapt_commits(&new, &old, &databases).await,
-        }?)
+        match ordered {
+            Some(UpgradeOrder::Rollback) => Ok(self.roll_back().await?),
+            Some(UpgradeOrder::Finish) if self.back_up_before_finish().await => {
+                self.confirm_inheritance(&new.agent).await?;
+                Ok(self.reach(UpgradePhase::Finishing).await?)
+            }
+            Some(UpgradeOrder::Finish) => Ok(()),
+            _ => {
+                let seen = adapt_commits(&new, &old, &databases).await?;
+                self.report_health((&new, &old), seen, true).await
+            }
+        }
     }
 
     pub(super) async fn give_up(&self) -> Result<(), String> {
@@ -318,11 +332,17 @@ impl Job<'_> {
 }
 
 /// Chooses the commit mode of each subscription: see [`super::continuity`].
-async fn adapt_commits(from: &Primary, to: &Primary, databases: &[Database]) -> Result<(), String> {
+async fn adapt_commits(from: &Primary, to: &Primary, databases: &[Database]) -> Result<Replication, String> {
+    let mut seen = Replication::Advances;
     // Each database takes a connection on both primaries.
     for batch in databases.chunks(4) {
         let adapt = |database| async move { Link { from, to, database }.adapt_commits().await };
-        futures::future::try_join_all(batch.iter().map(adapt)).await?;
+        if futures::future::try_join_all(batch.iter().map(adapt))
+            .await?
+            .contains(&false)
+        {
+            seen = Replication::Lags;
+        }
     }
-    Ok(())
+    Ok(seen)
 }

@@ -14,6 +14,13 @@ const DONE: &str = "pg_upgrade.done";
 /// The standbys that commits wait for.
 const IN_SYNC: &str = "SELECT pid::text FROM pg_stat_replication WHERE state = 'streaming' AND sync_state IN ('sync', 'quorum')";
 
+impl super::Upgrades {
+    /// Whether the extensions and statistics of the converted databases are up to date.
+    pub(super) fn has_finished_conversion(&self, upgrade: &agent_core::cluster::Upgrade) -> bool {
+        self.file.places(upgrade.to).state_dir.join(DONE).exists()
+    }
+}
+
 impl Job<'_> {
     pub(super) async fn successor(&self) -> Result<Successor, String> {
         let places = self.room.file.places(self.upgrade.to);
@@ -53,7 +60,15 @@ impl Job<'_> {
         }
         let ready = async {
             self.has_no_rollout()?;
-            new_cluster(self.room, self.state, self.upgrade).await?;
+            let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
+            let (_, obstacles) = self.decide_on_forwarding().await?;
+            super::gate::require_accepted(self.upgrade, &self.weigh(obstacles).0)?;
+            let own = cluster
+                .members
+                .iter()
+                .find(|it| it.name == self.room.file.config.node.name);
+            let own = own.ok_or("this node is not a member of the new cluster")?;
+            self.confirm_inheritance(&own.peer).await?;
             self.check(&successor).await?;
             // What is written now need not be written while clients wait.
             let session = self.own_session().await?;
@@ -120,7 +135,7 @@ impl Job<'_> {
                 return Err("the new version's data directory is missing on this node".to_owned());
             }
         }
-        if successor.state_dir.join(DONE).exists() {
+        if self.room.has_finished_conversion(self.upgrade) {
             self.release_poolers(self.upgrade);
             return Ok(true);
         }

@@ -118,9 +118,18 @@ impl Link<'_> {
             // Of an attempt that ended between the slot and the subscription.
             drop_slot(&self.from.open(&self.database.name).await?, self.database).await?;
             // Of an earlier copy there may be rows.
-            if let Some(tables) = text(&to, doing, TABLES).await? {
-                run(&to, doing, &format!("TRUNCATE {tables}")).await?;
+            let has_rows = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
+            if text(&to, doing, has_rows).await?.is_some()
+                && let Some(tables) = text(&to, doing, TABLES).await?
+            {
+                self.to
+                    .run_long(
+                        &to,
+                        &format!("SET LOCAL session_replication_role = replica; TRUNCATE {tables}"),
+                    )
+                    .await?;
             }
+            super::unvalidated::remove(&to).await?;
         }
         match begins {
             Begins::WithACopy => continuity::record_baseline(&to, Commits::Asynchronous).await?,
@@ -133,14 +142,20 @@ impl Link<'_> {
         let kept = begins == Begins::AtATurnover
             && keeps_slots(&to).await?
             && keeps_slots(&self.from.open(&self.database.name).await?).await?;
+        // From version 16 on, workers act as each table's owner, and refuse a table whose policies apply to that role.
+        let forces_policies = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
+                               AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
+        let owner = text(&to, doing, forces_policies)
+            .await?
+            .map_or("", |_| ", run_as_owner = true");
         let sql = format!(
             "CREATE SUBSCRIPTION {NAME} CONNECTION {} PUBLICATION {NAME} \
-             WITH (slot_name = '{}', create_slot = {copy}, copy_data = {copy}, enabled = {copy}, {commits}{})",
+             WITH (slot_name = '{}', create_slot = {copy}, copy_data = {copy}, enabled = {copy}, {commits}{owner}{})",
             sql_literal(&self.from.for_subscriptions(&self.database.name)),
             slot_name(self.database),
             if kept { ", failover = true" } else { "" },
         );
-        run(&to, doing, &sql).await?;
+        self.to.run_long(&to, &sql).await?;
         match copy {
             true => Ok(()),
             false => self.enable(&to, begins).await,
@@ -275,7 +290,8 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
     let other_side = format!("SELECT to_regclass('{OWN_SCHEMA}.other_side')");
     let of_copies = match text(session, doing, &other_side).await? {
         Some(_) => format!(
-            "OR slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || (SELECT system_id FROM {OWN_SCHEMA}.other_side) || '$')"
+            "OR database = current_database() \
+             AND slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || (SELECT system_id FROM {OWN_SCHEMA}.other_side) || '$')"
         ),
         None => String::new(),
     };

@@ -18,9 +18,14 @@
 //! | `extension_rows` | what people have written into extensions' own tables |
 //! | `readers` | those who read changes of rows go on at the other side |
 //! | `takedown` | leaves nothing of it behind |
+//! | `gate` | copies or reports everything that is not a row, before clients move |
+//! | `sequences`, `unvalidated` | sequence values; `NOT VALID` constraints |
+//! | `inheritance` | the replicated state that the new cluster takes over |
+//! | `forwarding`, `replacement` | the old ports after the cutover, and after the end |
+//! | `health`, `final_backup` | lag and errors; the backup before rollback is closed |
 //! | `compare` | both sides, table by table, beside the load |
 //! | `room` | whether disks have room for both clusters |
-//! | `checks` | what stands in the way, before anything is begun |
+//! | `checks`, `check_queries`, `capacity` | what stands in the way, before anything is begun |
 //! | `service` | all of this for `pgctl`, and what the two clusters ask of each other |
 //!
 //! *Invariant:* a cluster lets clients in only by its own replicated state, and the new one's follows the old one's. So the moment at
@@ -29,34 +34,45 @@
 
 mod bin_dir;
 mod by_files;
+mod capacity;
+mod check_queries;
 mod checks;
 mod compare;
 mod continuity;
-mod database_settings;
 mod executor;
 mod extension_rows;
+mod final_backup;
+mod forwarding;
+mod gate;
+mod health;
 mod in_place;
+mod inheritance;
 mod link;
 mod new_side;
 mod node_file;
 mod preflight;
 mod primary;
 mod readers;
+mod replacement;
 mod room;
 mod schema;
+mod sequences;
 mod service;
 mod sides;
 mod slot_copies;
 mod steps;
 mod takedown;
 mod turnover;
+mod unvalidated;
 mod wal_marker;
 
-pub use node_file::NodeFile;
+pub use forwarding::forward_ports;
+pub use node_file::{Beside, NodeFile};
+pub use replacement::{Replaced, retire_old_server};
 pub use service::UpgradeService;
 
 use crate::neighbours::Poolers;
-use agent_core::cluster::{Command, UpgradeAct};
+use agent_core::cluster::{Command, UpgradeAct, UpgradeUpdate};
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::ClusterView;
 use agent_ports::links::Connector;
@@ -102,5 +118,10 @@ impl Upgrades {
             at: stamp(),
         };
         self.consensus.propose(command, PROPOSE_WITHIN).await.map(drop)
+    }
+
+    async fn update(&self, id: &RequestId, update: UpgradeUpdate) -> Result<(), ProposeError> {
+        let id = id.clone();
+        self.propose(None, UpgradeAct::Update { id, update }).await
     }
 }

@@ -4,8 +4,9 @@
 //! does, and the next one takes it up.
 
 use super::node_file::new_name;
-use super::{Upgrades, takedown};
+use super::{Replaced, Upgrades, takedown};
 use agent_core::cluster::{ClusterState, Transfer, Upgrade, UpgradeAct, UpgradePhase};
+use agent_fencing::kernel_lease::Redirects;
 use agent_ports::SqlSession;
 use agent_ports::durable;
 use agent_postgres::{Session, Successor, TreeKiller, find_programs, role_for_upgrades, wal_elsewhere};
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 
@@ -30,7 +32,10 @@ const OF_THIS_AGENT: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "RUNTIME_DIR
 
 impl Upgrades {
     /// Keeps the new cluster's agent on this node running while there is an upgrade, and removes what one that was given up has left.
-    pub async fn keep_new_side(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+    ///
+    /// # Errors
+    /// When the new agent must take this one's place.
+    pub async fn keep_new_side(self: Arc<Self>, mut stop: watch::Receiver<bool>) -> Result<(), Replaced> {
         let mut states = self.consensus.watch();
         let mut agent: Option<Child> = None;
         loop {
@@ -41,6 +46,7 @@ impl Upgrades {
                 .filter(|upgrade| upgrade.phase != UpgradePhase::Aborting);
             let leads_back =
                 |upgrade: &&Upgrade| upgrade.transfer.is_some() && upgrade.phase == UpgradePhase::RollingBack;
+            let mut has_moved = false;
             let work = async {
                 match wanted {
                     Some(upgrade) if leads_back(&upgrade) => {
@@ -52,7 +58,15 @@ impl Upgrades {
                         end(agent.take()).await;
                         self.remove(&state).await.map(|_| false)
                     }
-                    Some(upgrade) => self.keep(&state, upgrade, &mut agent).await.map(|()| false),
+                    Some(upgrade) => {
+                        self.keep(&state, upgrade, &mut agent).await?;
+                        if self.is_next_to_move(&state, upgrade).await {
+                            self.stop_for_move(&state, upgrade, agent.take()).await?;
+                            self.record_move(upgrade).await?;
+                            has_moved = true;
+                        }
+                        Ok(false)
+                    }
                     None => {
                         end(agent.take()).await;
                         match waits_for_the_old_version(&state) {
@@ -67,8 +81,12 @@ impl Upgrades {
                 _ = stop.wait_for(|stop| *stop) => None,
             };
             let Some(done) = done else {
-                return end(agent).await;
+                end(agent).await;
+                return Ok(());
             };
+            if has_moved {
+                return Err(Replaced);
+            }
             if let Err(why) = &done {
                 tracing::warn!(why, "could not manage the new cluster's agent on this node");
             }
@@ -79,8 +97,34 @@ impl Upgrades {
                 _ = stop.wait_for(|stop| *stop) => false,
             };
             if !go_on {
-                return end(agent).await;
+                end(agent).await;
+                return Ok(());
             }
+        }
+    }
+
+    /// The new agent shuts its server down as for a reboot: after a switchover, if it is the primary.
+    async fn stop_for_move(
+        &self,
+        state: &ClusterState,
+        upgrade: &Upgrade,
+        agent: Option<Child>,
+    ) -> Result<(), String> {
+        tracing::info!("restarting this node's part of the new cluster on the old ports");
+        if let Some(mut agent) = agent {
+            if let Some(mut input) = agent.stdin.take() {
+                drop(input.write_all(b"stop").await);
+            }
+            // A shutdown checkpoint takes as long as it needs.
+            agent.wait().await.map_err(|error| error.to_string())?;
+        }
+        let places = self.file.places(upgrade.to);
+        match places.data_dir {
+            Some(data_dir) => {
+                self.end_server_on(state, upgrade.to, &data_dir, &places.state_dir)
+                    .await
+            }
+            None => Ok(()),
         }
     }
 
@@ -108,6 +152,7 @@ impl Upgrades {
                 let text = room.for_new_side(&state, &wanted, programs.as_deref())?;
                 let folder = room.places(wanted.to).state_dir;
                 write(&folder, &wanted.id.0, &text)
+                    .and_then(|()| room.write_beside(&state, &wanted))
                     .map_err(|error| format!("{}: {error}", folder.display()))?;
                 Ok::<_, String>(folder)
             });
@@ -181,9 +226,13 @@ impl Upgrades {
         data_dir: &Path,
         state_dir: &Path,
     ) -> Result<(), String> {
-        let (cluster, node) = (new_name(state, to), self.file.config.node.name.clone());
-        let (of, state_dir) = (data_dir.to_owned(), state_dir.to_owned());
-        end_server(move || TreeKiller::of(&cluster, &node, &of, &state_dir)).await
+        // The state no longer says which name an aborted upgrade has used.
+        for replaces in [false, true] {
+            let (cluster, node) = (new_name(state, to, replaces), self.file.config.node.name.clone());
+            let (of, state_dir) = (data_dir.to_owned(), state_dir.to_owned());
+            end_server(move || TreeKiller::of(&cluster, &node, &of, &state_dir)).await?;
+        }
+        Ok(())
     }
 
     /// On the new cluster's primary: the role is there while it is needed.
@@ -246,6 +295,7 @@ impl Upgrades {
         let mut clean = true;
         for (to, _) in self.given_up_here(state).await? {
             let places = self.file.places(to);
+            stop_forwarding(&places.state_dir).await?;
             if let Some(data_dir) = places.data_dir {
                 self.end_server_on(state, to, &data_dir, &places.state_dir)
                     .await?;
@@ -286,6 +336,14 @@ async fn end_server(killer: impl FnOnce() -> TreeKiller + Send + 'static) -> Res
     let ended = tokio::task::spawn_blocking(move || killer().kill(END));
     let ended = ended.await.map_err(|error| error.to_string())?;
     ended.map(drop).map_err(|error| error.to_string())
+}
+
+/// Removes redirects that were left by an agent that did not see the abort.
+async fn stop_forwarding(state_dir: &Path) -> Result<(), String> {
+    let table = Redirects::of(state_dir);
+    let removed = tokio::task::spawn_blocking(move || table.set(&[])).await;
+    let removed = removed.map_err(|error| error.to_string())?;
+    removed.map_err(|error| format!("could not stop forwarding the ports: {error}"))
 }
 
 fn write(folder: &Path, id: &str, text: &str) -> io::Result<()> {

@@ -1,16 +1,19 @@
 //! The configuration of this node's agent in the new cluster: that of the old one, with other places, ports and programs.
 
-use crate::config::{self, HostPort, NodeConfig, Postgres};
-use agent_core::cluster::{ClusterState, SETTING_KEYS, StonithMode, Upgrade};
-use agent_postgres::noted_wal_place;
+use crate::config::{self, FencePolicy, HostPort, NodeConfig, Postgres};
+use agent_core::cluster::{
+    ARCHIVE_PARAMETERS, ClusterState, SETTING_KEYS, ServerSettings, StonithMode, Upgrade,
+};
+use agent_postgres::{OldServer, noted_wal_place};
+use anyhow::Context;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
-/// Workers for each database: one applies, and two copy tables.
-const WORKERS_PER_DATABASE: i64 = 3;
-/// For a cluster of a dozen databases.
-const WORKERS: i64 = 12 * WORKERS_PER_DATABASE;
+/// In the new agent's state directory.
+const BESIDE_FILE: &str = "predecessor.json";
 
 /// From this version on standbys keep logical slots: the way back survives a failover of the new cluster.
 pub(super) const KEEPS_SLOTS: u32 = 17;
@@ -20,6 +23,34 @@ pub(super) const KEEPS_SLOTS: u32 = 17;
 pub struct NodeFile {
     pub path: PathBuf,
     pub config: NodeConfig,
+    /// Set if the old cluster's agent has started this one.
+    pub beside: Option<Beside>,
+}
+
+/// What the old agent passes to the new one apart from `node.toml`, which can outlive the upgrade.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Beside {
+    /// `None` on a witness, with `--pg-upgrade`, which copies the configuration once, and if an earlier release has started
+    /// the upgrade: the operator has then configured the new servers.
+    pub old_server: Option<OldServer>,
+    /// Some of these take effect only at a server's start, which precedes the first inheritance.
+    settings: ServerSettings,
+}
+
+impl Beside {
+    /// Reads it from the state directory, and adjusts `config` to running next to another agent.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn apply(config: &mut NodeConfig) -> anyhow::Result<Beside> {
+        let path = config.node.state_dir.join(BESIDE_FILE);
+        let read = || anyhow::Ok(serde_json::from_slice::<Beside>(&limits::read(&path)?)?);
+        let beside = read().with_context(|| format!("could not read \"{}\"", path.display()))?;
+        // Only one agent can hold the device.
+        config.fencing.watchdog = FencePolicy::Off;
+        config.bootstrap.postgres.clone_from(&beside.settings);
+        Ok(beside)
+    }
 }
 
 /// Where things of the new cluster are on this node.
@@ -46,6 +77,28 @@ impl NodeFile {
         Some((&postgres.socket_dir, port))
     }
 
+    /// Writes the [`Beside`] of the new agent.
+    pub(super) fn write_beside(&self, state: &ClusterState, upgrade: &Upgrade) -> std::io::Result<()> {
+        let postgres = self
+            .config
+            .postgres
+            .as_ref()
+            .filter(|_| upgrade.transfer.is_none() && !upgrade.options.is_empty());
+        let mut settings = state.settings.postgres.clone();
+        settings
+            .parameters
+            .retain(|name, _| !ARCHIVE_PARAMETERS.contains(&name.as_str()));
+        let beside = Beside {
+            old_server: postgres.map(|postgres| OldServer {
+                data_dir: postgres.data_dir.clone(),
+                initdb: upgrade.options.initdb.clone(),
+            }),
+            settings,
+        };
+        let path = self.places(upgrade.to).state_dir.join(BESIDE_FILE);
+        agent_ports::durable::replace(&path, &serde_json::to_vec(&beside)?)
+    }
+
     /// The text of the new agent's file. `programs`: the new version's.
     pub(super) fn for_new_side(
         &self,
@@ -65,9 +118,21 @@ impl NodeFile {
             entry.insert("witness".to_owned(), member.postgres.is_empty().into());
             members.push(Value::Table(entry));
         }
+        let earlier = config.cluster.forward_port_offsets.iter();
+        let former_ports = [&0]
+            .into_iter()
+            .chain(earlier)
+            .map(|it| i64::from(*it) + i64::from(offset));
         let mut changes = vec![
             ("node.state_dir", path(&places.state_dir)),
-            ("cluster.name", new_name(state, upgrade.to).into()),
+            (
+                "cluster.name",
+                new_name(state, upgrade.to, upgrade.options.replaces).into(),
+            ),
+            (
+                "cluster.forward_port_offsets",
+                former_ports.collect::<Vec<_>>().into(),
+            ),
             ("cluster.members", Value::Array(members)),
             ("cluster.refuses_clients", upgrade.transfer.is_none().into()),
             (
@@ -85,8 +150,6 @@ impl NodeFile {
                 "http.advertise",
                 further(&config.http.advertise.to_string(), offset)?.into(),
             ),
-            // The device can be held by one agent only, and the old cluster needs it.
-            ("fencing.watchdog", "off".into()),
             ("bootstrap", Value::Table(settings(state))),
         ];
         if let (Some(postgres), Some(data_dir), Some(programs)) =
@@ -107,7 +170,10 @@ impl NodeFile {
                 changes.push(("postgres.wal_dir", path(&wal_dir)));
             }
             if upgrade.transfer.is_none() {
-                changes.extend(for_logical_replication(postgres, upgrade.to));
+                changes.push((
+                    "postgres.parameters",
+                    for_logical_replication(postgres, upgrade).into(),
+                ));
             }
         }
         config::with_changes(&self.path, config::process_environment(), changes)
@@ -116,45 +182,30 @@ impl NodeFile {
 }
 
 /// What the new server needs to follow the old one, and to be followed by it.
-fn for_logical_replication(postgres: &Postgres, to: u32) -> Vec<(&'static str, Value)> {
-    let mut changes = vec![("postgres.parameters.wal_level", "logical".into())];
-    if to >= KEEPS_SLOTS {
-        changes.push(("postgres.parameters.sync_replication_slots", "on".into()));
+fn for_logical_replication(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<String, String> {
+    let mut parameters = postgres.parameters.clone();
+    if !upgrade.options.is_empty() {
+        parameters.retain(|name, _| !ARCHIVE_PARAMETERS.contains(&name.to_ascii_lowercase().as_str()));
     }
-    for (key, name, least) in [
-        (
-            "postgres.parameters.max_worker_processes",
-            "max_worker_processes",
-            WORKERS + 8,
-        ),
-        (
-            "postgres.parameters.max_logical_replication_workers",
-            "max_logical_replication_workers",
-            WORKERS,
-        ),
-        (
-            "postgres.parameters.max_replication_slots",
-            "max_replication_slots",
-            WORKERS + 16,
-        ),
-        (
-            "postgres.parameters.max_wal_senders",
-            "max_wal_senders",
-            WORKERS + 16,
-        ),
-    ] {
-        let own = postgres
-            .parameters
-            .get(name)
-            .and_then(|value| value.parse::<i64>().ok());
-        changes.push((key, own.unwrap_or_default().max(least).to_string().into()));
+    parameters.insert("wal_level".to_owned(), "logical".to_owned());
+    if upgrade.to >= KEEPS_SLOTS {
+        parameters.insert("sync_replication_slots".to_owned(), "on".to_owned());
     }
-    changes
+    let mut least = super::capacity::default_parameters(0, upgrade.to);
+    least.extend(upgrade.options.parameters.clone());
+    for (name, least) in least {
+        let own = parameters.get(&name).and_then(|value| value.parse::<u64>().ok());
+        parameters.insert(name, own.map_or(least, |own| own.max(least)).to_string());
+    }
+    parameters
 }
 
 /// The new cluster's name.
-pub(super) fn new_name(state: &ClusterState, to: u32) -> String {
-    format!("{}-{to}", state.name)
+pub(super) fn new_name(state: &ClusterState, to: u32, replaces: bool) -> String {
+    match replaces {
+        true => state.name.clone(),
+        false => format!("{}-{to}", state.name),
+    }
 }
 
 /// A member's address with a port that is higher by `offset`.
@@ -230,6 +281,7 @@ timing = "wan"
         let own = NodeFile {
             path: file.path().to_owned(),
             config: config::parse("node.toml", FILE, []).expect("valid").config,
+            beside: None,
         };
         let member = Member {
             name: "n1".to_owned(),
@@ -264,6 +316,11 @@ timing = "wan"
             new_turn: 0,
             note: None,
             pause_ms: None,
+            options: Default::default(),
+            accepted: Default::default(),
+            health: None,
+            forwards_ports: false,
+            updates: 0,
         };
         let text = own
             .for_new_side(&state, &upgrade, Some(Path::new("/usr/lib/postgresql/18/bin")))
@@ -274,6 +331,7 @@ timing = "wan"
             (new.cluster.name.as_str(), new.cluster.refuses_clients),
             ("main-18", true)
         );
+        assert_eq!(new.cluster.forward_port_offsets, [1]);
         assert_eq!(new.peer.listen.port(), 7433);
         assert_eq!(new.http.listen.port(), 8009);
         assert_eq!(new.bootstrap.sync_remove_after_ms, 1_234);

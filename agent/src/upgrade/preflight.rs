@@ -11,18 +11,21 @@ const VALID_FOR: Duration = Duration::from_secs(60);
 
 /// The last plan, if it passed.
 #[derive(Default)]
-pub(super) struct PassedPlan(Mutex<Option<(PlanRequest, Instant)>>);
+pub(super) struct PassedPlan(Mutex<Option<(PlanRequest, PlanReply, Instant)>>);
 
 impl PassedPlan {
     pub(super) fn remember(&self, request: PlanRequest, reply: &PlanReply) {
-        let passed = reject_blocked(reply).is_ok().then(|| (request, Instant::now()));
+        let passed = reject_blocked(reply)
+            .is_ok()
+            .then(|| (request, reply.clone(), Instant::now()));
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = passed;
     }
 
-    /// Whether `request` has just passed. A result is used once.
-    pub(super) fn take(&self, request: &PlanRequest) -> bool {
+    /// The reply, if `request` has just passed. A result is used once.
+    pub(super) fn take(&self, request: &PlanRequest) -> Option<PlanReply> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        last.is_some_and(|(passed, at)| passed == *request && at.elapsed() < VALID_FOR)
+        let (passed, reply, at) = last?;
+        (passed == *request && at.elapsed() < VALID_FOR).then_some(reply)
     }
 }
 

@@ -4,7 +4,7 @@ use super::Upgrades;
 use super::continuity::Promotion;
 use super::node_file::further;
 use crate::config::HostPort;
-use agent_core::cluster::{ClusterState, MemberKind, Upgrade};
+use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
 use agent_core::redact::Secret;
 use agent_core::time::WallTime;
 use agent_core::units::Span;
@@ -13,6 +13,7 @@ use agent_postgres::{Session, UPGRADE_ROLE, write_conninfo};
 use futures::future::join_all;
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 
@@ -37,8 +38,10 @@ pub(super) struct Primary {
     pub promotions: Vec<Promotion>,
     /// When the upgrade started.
     pub upgrade_started: WallTime,
-    /// Every server of the cluster.
-    servers: Vec<HostPort>,
+    /// Every server of the cluster, by the name of its node.
+    servers: BTreeMap<String, HostPort>,
+    /// The new version, and whether this cluster runs it.
+    version: (u32, bool),
     password: Secret,
 }
 
@@ -47,14 +50,19 @@ impl Primary {
     pub fn old(state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
         let holder = holder.ok_or("this cluster has no primary")?;
-        let address =
-            |text: &str| HostPort::parse(text).ok_or_else(|| format!("invalid server address \"{text}\""));
+        let address = |member: &Member| {
+            let own = HostPort::parse(&member.postgres)?;
+            let port = upgrade.internal_port(own.port)?;
+            Some(HostPort { port, ..own })
+        };
         let servers = state
             .data_members()
-            .filter_map(|(_, member)| address(&member.postgres).ok());
+            .filter_map(|(_, member)| Some((member.name.clone(), address(member)?)));
         Ok(Primary {
-            address: address(&holder.postgres)?,
+            address: address(holder)
+                .ok_or_else(|| format!("invalid server address \"{}\"", holder.postgres))?,
             agent: holder.peer.clone(),
+            version: (upgrade.to, false),
             promotions: state.history.iter().map(Promotion::from).collect(),
             upgrade_started: upgrade.since,
             servers: servers.collect(),
@@ -83,20 +91,45 @@ impl Primary {
             servers: cluster
                 .members
                 .iter()
-                .filter_map(|member| HostPort::parse(&member.postgres))
+                .filter_map(|member| Some((member.name.clone(), HostPort::parse(&member.postgres)?)))
                 .collect(),
+            version: (upgrade.to, true),
             password: upgrade.password.clone(),
         })
     }
 
     /// The other servers of the cluster, each as if it were the one that takes writes.
     pub fn standbys(&self) -> Vec<Primary> {
-        let others = self.servers.iter().filter(|server| **server != self.address);
+        let others = self.servers.values().filter(|server| **server != self.address);
         let at = |server: &HostPort| Primary {
             address: server.clone(),
             ..self.clone()
         };
         others.map(at).collect()
+    }
+
+    /// This cluster's server on node `name`, as if it were the primary; the primary if there is none.
+    pub fn on_node(&self, name: &str) -> Primary {
+        Primary {
+            address: self.servers.get(name).unwrap_or(&self.address).clone(),
+            ..self.clone()
+        }
+    }
+
+    /// The same for the node of `other`'s primary.
+    pub fn on_node_of(&self, other: &Primary) -> Primary {
+        let node = other.servers.iter().find(|(_, server)| **server == other.address);
+        node.map_or_else(|| self.clone(), |(name, _)| self.on_node(name))
+    }
+
+    /// The old cluster, before a cutover, at the ports that are never forwarded.
+    pub fn through_bypass(&self, upgrade: &Upgrade) -> Primary {
+        let mut moved = self.clone();
+        for server in moved.servers.values_mut().chain([&mut moved.address]) {
+            // Nothing listens on port 0.
+            server.port = upgrade.bypass_port(server.port).unwrap_or(0);
+        }
+        moved
     }
 
     /// A session of the role that belongs to the upgrade.
@@ -107,9 +140,17 @@ impl Primary {
             .with("application_name", APPLICATION)
             .with("options", OPTIONS);
         let to = format!("{} at {}", database, self.address);
-        Session::open(&target, to, CONNECT)
-            .await
-            .map_err(|error| error.to_string())
+        let session = Session::open(&target, to, CONNECT).await;
+        let session = session.map_err(|error| error.to_string())?;
+        // For a moment after a rollback, an old port can still lead to the new cluster.
+        let (new_version, is_new) = self.version;
+        let sql =
+            format!("SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = {new_version}");
+        let found = session.text("read the server version", &sql, CONNECT).await;
+        match found.map_err(|error| error.to_string())?.is_some() == is_new {
+            true => Ok(session),
+            false => Err(format!("address {} leads to the other cluster", self.address)),
+        }
     }
 
     /// The same as a connection string for the server's programs, which read the password from their environment. What they make
@@ -163,7 +204,7 @@ impl Primary {
     /// For a subscription, which finds the next primary by itself.
     pub fn for_subscriptions(&self, database: &str) -> String {
         let list =
-            |part: fn(&HostPort) -> String| self.servers.iter().map(part).collect::<Vec<_>>().join(",");
+            |part: fn(&HostPort) -> String| self.servers.values().map(part).collect::<Vec<_>>().join(",");
         write_conninfo(&[
             ("host", &list(|server| server.host.clone())),
             ("port", &list(|server| server.port.to_string())),
@@ -185,6 +226,21 @@ pub(super) async fn asked(session: &Session, sql: &str) -> Result<SqlRows, Strin
     SqlSession::rows(session, sql)
         .await
         .map_err(|error| error.message)
+}
+
+/// The first column of the first row.
+pub(super) async fn value(session: &Session, sql: &str) -> Result<String, String> {
+    let first = asked(session, sql).await?.into_iter().flatten().next().flatten();
+    first.ok_or_else(|| "a query unexpectedly returned no value".to_owned())
+}
+
+/// The rows of a query with two columns that are not NULL.
+pub(super) async fn pairs(session: &Session, sql: &str) -> Result<BTreeMap<String, String>, String> {
+    let pair = |row: Vec<Option<String>>| match <[_; 2]>::try_from(row) {
+        Ok([Some(key), Some(value)]) => Ok((key, value)),
+        _ => Err("a query unexpectedly returned no value".to_owned()),
+    };
+    asked(session, sql).await?.into_iter().map(pair).collect()
 }
 
 /// What an agent of the new cluster says of it.

@@ -46,14 +46,14 @@ struct Slot {
 pub(super) async fn lead_over(pair: &mut Pair) -> Result<(), String> {
     let mut new = Vec::new();
     for slot in slots(&pair.from).await? {
-        match begins(&pair.slots, &slot.name).await? {
+        match begins(&pair.to, &slot.name).await? {
             // Who has not come to this side since clients did goes on where he was.
             Some(begins) if !slot.read => pair.readers.push(Reader {
                 slot: slot.name,
                 begins,
                 since: Since::Before,
             }),
-            _ => new.push((temporary(&pair.slots, new.len(), &slot).await?, slot)),
+            _ => new.push((temporary(&pair.to, new.len(), &slot).await?, slot)),
         }
     }
     if new.is_empty() {
@@ -63,7 +63,7 @@ pub(super) async fn lead_over(pair: &mut Pair) -> Result<(), String> {
     pair.pass_a_mark(CATCH_UP).await?;
     have_read(pair, &new).await?;
     for (temporary, slot) in new {
-        let reader = keep(&pair.slots, &temporary, slot.name).await?;
+        let reader = keep(&pair.to, &temporary, slot.name).await?;
         pair.readers.push(reader);
     }
     Ok(())

@@ -18,6 +18,9 @@ const THERE_ALREADY: [&str; 3] = ["42710", "42P04", "42P06"];
 /// What belongs to the upgrade in each database of both sides.
 pub(super) const OWN_SCHEMA: &str = "pgctl_upgrade";
 
+/// Each cluster's agents keep their own. The rest of that schema is the ledger of rollouts.
+const HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|pulse|pulse_unix_us)";
+
 /// A database of the old cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Database {
@@ -114,7 +117,7 @@ pub(super) struct Programs<'a> {
 
 impl Programs<'_> {
     /// Roles, their settings and memberships, and tablespaces. May be repeated.
-    pub async fn carry_globals(&self, old: &Primary, new: &Primary) -> Result<(), String> {
+    async fn carry_globals(&self, old: &Primary, new: &Primary) -> Result<(), String> {
         let dump = self
             .run("pg_dumpall", &["--globals-only"], old, "postgres", None)
             .await?;
@@ -171,12 +174,13 @@ impl Programs<'_> {
                 return Ok(());
             }
         }
+        self.carry_globals(old, new).await?;
         let exclude = format!("--exclude-schema={OWN_SCHEMA}");
         let arguments = [
             "--schema-only",
             "--create",
             "--no-subscriptions",
-            "--exclude-schema=pgctl",
+            HEARTBEAT,
             &exclude,
         ];
         let dump = self.run("pg_dump", &arguments, old, &database.name, None).await?;
@@ -200,6 +204,11 @@ impl Programs<'_> {
             .filter_map(|row| row.into_iter().next()?)
             .collect();
         let schema = where_they_belong(&without_own_objects(&schema), &at_home_in_one);
+        let schema = tolerate_missing_functions(&schema).replacen(
+            "\nCREATE SCHEMA pgctl;\n",
+            "\nCREATE SCHEMA IF NOT EXISTS pgctl;\n",
+            1,
+        );
         let marker = match wal_marker::is_used(&old.open(&database.name).await?).await? {
             true => MARKER_SEQUENCE,
             false => MARKER_TABLE,
@@ -211,6 +220,20 @@ impl Programs<'_> {
         Ok(())
     }
 
+    /// A script that creates the database with its rows.
+    pub async fn dump_database(&self, server: &Primary, name: &str) -> Result<String, String> {
+        let arguments = ["--create", "--no-subscriptions"];
+        Ok(self.run("pg_dump", &arguments, server, name, None).await?.stdout)
+    }
+
+    pub async fn load(&self, server: &Primary, script: String) -> Result<(), String> {
+        let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1"];
+        self.run("psql", &arguments, server, "postgres", Some(script))
+            .await
+            .map(drop)
+    }
+
+    /// A dump has the encoding of its database. In `input` and in the output, each character stands for one byte.
     async fn run(
         &self,
         program: &str,
@@ -242,7 +265,8 @@ impl Programs<'_> {
         let write = async {
             if let (Some(mut stdin), Some(text)) = (stdin, input) {
                 // One that stops early says why on standard error.
-                let _ = stdin.write_all(text.as_bytes()).await;
+                let bytes: Vec<u8> = text.chars().map(|byte| byte as u8).collect();
+                let _ = stdin.write_all(&bytes).await;
             }
         };
         let ended = async { tokio::join!(write, child.wait_with_output()).1 };
@@ -258,9 +282,8 @@ impl Programs<'_> {
                 stderr.trim()
             ));
         }
-        let stdout = String::from_utf8(done.stdout);
         Ok(Said {
-            stdout: stdout.map_err(|error| format!("the output of {program} is not UTF-8: {error}"))?,
+            stdout: done.stdout.into_iter().map(char::from).collect(),
             stderr,
         })
     }
@@ -330,6 +353,23 @@ fn where_they_belong(schema: &str, in_one: &[String]) -> String {
     lines.collect()
 }
 
+/// A newer version of an extension can lack a function on which privileges were granted. The gate reports such a privilege.
+fn tolerate_missing_functions(schema: &str) -> String {
+    let mut is_acl = false;
+    let lines = schema.split_inclusive('\n').map(|line| {
+        if line.starts_with("-- Name: ") {
+            is_acl = line.starts_with("-- Name: FUNCTION ") && line.contains("; Type: ACL; ");
+        }
+        let is_statement =
+            (line.starts_with("GRANT ") || line.starts_with("REVOKE ")) && line.ends_with(";\n");
+        match is_acl && is_statement {
+            true => format!("DO $pgctl$ BEGIN {line}EXCEPTION WHEN undefined_function THEN END $pgctl$;\n"),
+            false => line.to_owned(),
+        }
+    });
+    lines.collect()
+}
+
 fn without_own_objects(schema: &str) -> String {
     let mut kept = String::with_capacity(schema.len());
     let mut inside = false;
@@ -378,6 +418,15 @@ mod tests {
                     CREATE EXTENSION IF NOT EXISTS hstore WITH SCHEMA app;\n";
         let moved = "CREATE EXTENSION IF NOT EXISTS pg_cron;\nCREATE EXTENSION IF NOT EXISTS hstore WITH SCHEMA app;\n";
         assert_eq!(where_they_belong(dump, &["pg_cron".to_owned()]), moved);
+    }
+
+    #[test]
+    fn only_privileges_on_functions_may_fail() {
+        let grant = "GRANT ALL ON FUNCTION f() TO app;\n";
+        let body = format!("-- Name: g(); Type: FUNCTION; Schema: public\n{grant}");
+        assert_eq!(tolerate_missing_functions(&body), body);
+        let acl = format!("-- Name: FUNCTION f(); Type: ACL; Schema: public\n{grant}");
+        assert!(tolerate_missing_functions(&acl).contains(&format!("BEGIN {grant}EXCEPTION")));
     }
 
     #[test]

@@ -5,8 +5,8 @@ use super::preflight::{PassedPlan, reject_blocked};
 use super::primary::{Primary, connect};
 use super::{PROPOSE_WITHIN, Upgrades, checks, compare, new_side};
 use agent_core::cluster::{
-    Admission, ClusterState, Command, FEATURE_LEVEL, ProcedureKind, Rejected, Transfer, UPGRADE_LEVEL,
-    Upgrade, UpgradeAct, UpgradeOrder,
+    Admission, ClusterState, Command, FEATURE_LEVEL, Predecessor, ProcedureKind, Rejected, Transfer,
+    UPGRADE_GATE_LEVEL, UPGRADE_LEVEL, Upgrade, UpgradeAct, UpgradeOptions, UpgradeOrder, UpgradeUpdate,
 };
 use agent_core::ids::RequestId;
 use agent_core::redact;
@@ -18,6 +18,7 @@ use proto::upgrade::clients_client::ClientsClient;
 use proto::upgrade::clients_server::{Clients, ClientsServer};
 use proto::upgrade::upgrade_client::UpgradeClient;
 use proto::upgrade::upgrade_server::{Upgrade as Wire, UpgradeServer};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -30,6 +31,7 @@ const POLL: Duration = Duration::from_millis(1);
 const NAME_MAX: usize = 60;
 /// The first version whose `pg_upgrade` can swap files.
 const SWAPS_FROM: u32 = 18;
+const MAX_ACCEPTED: usize = 100;
 
 /// Answers `pgctl` on any node, and the other cluster on a primary.
 #[derive(Clone)]
@@ -103,7 +105,7 @@ impl UpgradeService {
             &(self.room.reports)(),
         )
         .await;
-        let (checks, bytes) = reply.map_err(|why| {
+        let reply = reply.map_err(|why| {
             refuse(
                 Code::Unavailable,
                 "no-server",
@@ -114,15 +116,19 @@ impl UpgradeService {
         Ok(wire::PlanReply {
             node,
             server_version: server.version_num(),
-            checks,
-            bytes,
+            has_repository: !self.room.file.config.repositories.is_empty(),
+            ..reply
         })
     }
 
     /// Runs the checks of `Plan`. A witness has them run by the primary's agent.
-    async fn preflight(&self, state: &ClusterState, request: wire::PlanRequest) -> Result<(), Status> {
-        if self.passed.take(&request) {
-            return Ok(());
+    async fn preflight(
+        &self,
+        state: &ClusterState,
+        request: wire::PlanRequest,
+    ) -> Result<wire::PlanReply, Status> {
+        if let Some(reply) = self.passed.take(&request) {
+            return Ok(reply);
         }
         let primary = state.holder.and_then(|holder| state.members.get(&holder));
         let reply = match (&self.room.server, primary) {
@@ -140,7 +146,7 @@ impl UpgradeService {
             }
             _ => self.check(request, true).await?,
         };
-        reject_blocked(&reply)
+        reject_blocked(&reply).map(|()| reply)
     }
 
     fn status(&self) -> wire::Status {
@@ -160,6 +166,7 @@ impl UpgradeService {
             UpgradeOrder::Pause | UpgradeOrder::Resume => "",
         });
         let folder = self.room.file.places(upgrade.to).state_dir;
+        let health = upgrade.current_health().cloned().unwrap_or_default();
         wire::UpgradeState {
             id: upgrade.id.0.clone(),
             to: upgrade.to,
@@ -183,6 +190,11 @@ impl UpgradeService {
             node_file: folder.join(new_side::FILE).display().to_string(),
             pg_upgrade: upgrade.transfer.map_or("", Transfer::name).to_owned(),
             copies_files: upgrade.copies_files,
+            replace: upgrade.options.replaces,
+            lag_bytes: health.lag_bytes,
+            error: health.error.unwrap_or_default(),
+            can_roll_back: health.can_roll_back,
+            forwards_ports: upgrade.forwards_ports,
             ..Default::default()
         }
     }
@@ -212,6 +224,7 @@ impl Wire for UpgradeService {
             port_offset,
             pg_upgrade,
             copies_files,
+            replace,
         } = request.into_inner();
         let transfer = transfer(&pg_upgrade, to, &self.room.consensus.state())?;
         let request = request_id(request)?;
@@ -219,7 +232,7 @@ impl Wire for UpgradeService {
         let state = self.room.consensus.state();
         let bad =
             |id: &str, message: String, next: &str| Err(refuse(Code::InvalidArgument, id, message, next));
-        let name = new_name(&state, to);
+        let name = new_name(&state, to, replace);
         if name.len() > NAME_MAX {
             return bad(
                 "name-too-long",
@@ -244,6 +257,10 @@ impl Wire for UpgradeService {
                 }
             }
         }
+        if replace {
+            require_gate_level(&state, "--replace")?;
+        }
+        let mut options = UpgradeOptions::default();
         // Otherwise the state machine rejects the request, or repeats its first answer.
         if state.upgrade.is_none() && state.may_start(ProcedureKind::Upgrade).is_ok() {
             let plan = wire::PlanRequest {
@@ -252,7 +269,15 @@ impl Wire for UpgradeService {
                 pg_upgrade,
                 copies_files,
             };
-            self.preflight(&state, plan).await?;
+            let plan = self.preflight(&state, plan).await?;
+            if state.level >= UPGRADE_GATE_LEVEL {
+                options = UpgradeOptions {
+                    replaces: replace,
+                    backs_up: plan.has_repository,
+                    parameters: plan.parameters.into_iter().collect(),
+                    initdb: plan.initdb_options,
+                };
+            }
         }
         let act = UpgradeAct::Begin {
             to,
@@ -261,6 +286,7 @@ impl Wire for UpgradeService {
             password: format!("{:032x}", rand::random::<u128>()).into(),
             transfer,
             copies_files: copies_files && transfer.is_none(),
+            options,
         };
         self.propose(request.clone(), act).await?;
         self.seen_here(|state| {
@@ -302,6 +328,7 @@ impl Wire for UpgradeService {
             request,
             order,
             accept_data_loss,
+            accept,
             ..
         } = request.into_inner();
         let request = request_id(request)?;
@@ -333,11 +360,47 @@ impl Wire for UpgradeService {
                 "To return to the old version anyway, run `pgctl upgrade rollback --accept-data-loss`.",
             ));
         }
+        if accept.len() > MAX_ACCEPTED || accept.iter().any(|name| name.is_empty() || name.len() > 300) {
+            let message = format!("--accept takes up to {MAX_ACCEPTED} names of 1 to 300 bytes");
+            return Err(refuse(
+                Code::InvalidArgument,
+                "bad-order",
+                message,
+                "End a name with * to accept several.",
+            ));
+        }
+        let accept: BTreeSet<String> = accept.into_iter().collect();
+        let is_repeated = state.requests.iter().any(|(seen, _)| *seen == request);
+        if let Some(upgrade) = state
+            .upgrade
+            .as_ref()
+            .filter(|it| it.accepted != accept && !is_repeated)
+        {
+            require_gate_level(&state, "--accept")?;
+            let updated = self.room.update(&upgrade.id, UpgradeUpdate::Accept(accept)).await;
+            updated.map_err(of_propose)?;
+        }
         self.propose(request.clone(), UpgradeAct::Order { order }).await?;
         self.seen_here(|state| state.requests.iter().any(|(seen, _)| *seen == request))
             .await;
         Ok(Response::new(self.status()))
     }
+}
+
+#[allow(clippy::result_large_err, reason = "the RPC's own type")]
+fn require_gate_level(state: &ClusterState, feature: &str) -> Result<(), Status> {
+    if state.level >= UPGRADE_GATE_LEVEL {
+        return Ok(());
+    }
+    Err(refuse(
+        Code::FailedPrecondition,
+        "not-understood-by-all",
+        format!(
+            "{feature} requires feature level {UPGRADE_GATE_LEVEL}, but the cluster is at level {}",
+            state.level
+        ),
+        "Update the agents that `pgctl status` lists as outdated.",
+    ))
 }
 
 /// How `pg_upgrade` shall make the new data; `None`: it shall not.
@@ -366,6 +429,37 @@ fn transfer(name: &str, to: u32, state: &ClusterState) -> Result<Option<Transfer
 
 #[tonic::async_trait]
 impl Clients for UpgradeService {
+    async fn inherit(
+        &self,
+        request: Request<wire::InheritRequest>,
+    ) -> Result<Response<wire::InheritReply>, Status> {
+        let from: Predecessor = serde_json::from_str(&request.into_inner().predecessor).map_err(|_| {
+            refuse(
+                Code::InvalidArgument,
+                "bad-request",
+                "invalid state of the old cluster",
+                "",
+            )
+        })?;
+        let state = self.room.consensus.state();
+        require_gate_level(&state, "inheritance")?;
+        if state.predecessor.as_ref() != Some(&from) {
+            let (from, at) = (Box::new(from), stamp());
+            let proposed = self
+                .room
+                .consensus
+                .propose(Command::Inherit { from, at }, PROPOSE_WITHIN);
+            proposed.await.map_err(of_propose)?;
+        }
+        let state = self.room.consensus.state();
+        let inherited = state.predecessor.clone().unwrap_or_default().inheritance;
+        let current = state.inheritance(state.clients.refused.is_none());
+        Ok(Response::new(wire::InheritReply {
+            inherited: serde_json::json!(inherited).to_string(),
+            current: serde_json::json!(current).to_string(),
+        }))
+    }
+
     async fn admit(
         &self,
         request: Request<wire::AdmitRequest>,

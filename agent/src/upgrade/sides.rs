@@ -1,6 +1,8 @@
 //! Clients change sides: what is made ready before, and the one entry that says who serves.
 
 use super::executor::Job;
+use super::forwarding::route_subscriptions;
+use super::gate::{Difference, Direction, Gate};
 use super::primary::{connect, new_cluster};
 use super::service::tell_new_side;
 use super::turnover::{self, Ready};
@@ -22,13 +24,31 @@ impl Job<'_> {
     pub(super) async fn cut_over(&self) -> Result<(), String> {
         let fit = self.wait_until_fit().await;
         let (old, new) = (self.old()?, self.new_side().await?);
+        let databases = self.databases(&old).await?;
+        let gate = Gate {
+            job: self,
+            from: &old,
+            to: &new,
+            databases: &databases,
+            direction: Direction::Cutover,
+        };
         let ready = async {
             fit?;
-            let databases = self.databases(&old).await?;
+            let (forwards, obstacles) = self.decide_on_forwarding().await?;
+            let publisher = if forwards {
+                old.through_bypass(self.upgrade)
+            } else {
+                old.clone()
+            };
+            route_subscriptions(&publisher, &new, &databases).await?;
+            self.confirm_inheritance(&new.agent).await?;
+            let (blocking, remark) = self.weigh(obstacles);
+            let mut passed = gate.pass(blocking).await?;
+            passed.remarks.extend(remark);
             let line = connect(self.room, &new.agent).await?;
-            Ok::<_, String>((turnover::prepare(&old, &new, &databases).await?, line))
+            Ok::<_, String>((passed, turnover::prepare(&old, &new, &databases).await?, line))
         };
-        let (ready, line) = match ready.await {
+        let (passed, ready, line) = match ready.await {
             Ok(ready) => ready,
             Err(why) => {
                 self.note(&format!("could not start the cutover: {why}"), true, None)
@@ -46,7 +66,7 @@ impl Job<'_> {
             }
             tracing::info!(after = %Span(begun.elapsed()), "all client sessions have ended");
             agent_ports::failpoint::reach("cutover-clients-closed");
-            turnover::turn_over(&ready.pairs).await
+            turnover::turn_over(&ready.pairs, gate.pass_again(&passed, &ready.pairs)).await
         };
         self.settle(begun, turn, work, UpgradePhase::Switched, UpgradePhase::Following)
             .await?;
@@ -59,7 +79,7 @@ impl Job<'_> {
             agent_ports::failpoint::reach("cutover-recorded");
             tell_new_side(&line, &new, upgrade.new_side()).await?;
             self.release_poolers(upgrade);
-            self.tell_pause(begun, &ready.remarks()).await;
+            self.tell_pause(begun, &ready.remarks(passed.remarks)).await;
         } else {
             turnover::leave_readers(&ready.pairs).await;
         }
@@ -71,7 +91,19 @@ impl Job<'_> {
         let (old, new) = (self.old()?, self.new_side().await?);
         let databases = self.databases(&old).await?;
         let line = connect(self.room, &new.agent).await?;
-        let ready = match turnover::prepare(&new, &old, &databases).await {
+        let gate = Gate {
+            job: self,
+            from: &new,
+            to: &old,
+            databases: &databases,
+            direction: Direction::Rollback,
+        };
+        let ready = async {
+            self.adopt_changes(&new).await?;
+            let passed = gate.pass(Vec::new()).await?;
+            Ok::<_, String>((passed, turnover::prepare(&new, &old, &databases).await?))
+        };
+        let (passed, ready) = match ready.await {
             Ok(ready) => ready,
             Err(why) => {
                 self.note(&format!("could not start the rollback: {why}"), true, None)
@@ -93,7 +125,7 @@ impl Job<'_> {
         let work = async {
             let wanted = wanted.ok_or("the upgrade has ended")?;
             tell_new_side(&line, &new, wanted).await?;
-            turnover::turn_over(&ready.pairs).await
+            turnover::turn_over(&ready.pairs, gate.pass_again(&passed, &ready.pairs)).await
         };
         self.settle(begun, turn, work, UpgradePhase::Following, UpgradePhase::Switched)
             .await?;
@@ -101,12 +133,22 @@ impl Job<'_> {
             while self.server.lets_clients_in() != Some(true) && begun.elapsed() < CUTOVER_WITHIN {
                 tokio::time::sleep(POLL).await;
             }
-            self.tell_pause(begun, &ready.remarks()).await;
+            self.tell_pause(begun, &ready.remarks(passed.remarks)).await;
             turnover::reverse(&old, &new, &databases).await?;
         } else {
             turnover::leave_readers(&ready.pairs).await;
         }
         Ok(())
+    }
+
+    /// Obstacles to port forwarding block a replacement. Other upgrades proceed without forwarding, and say so.
+    pub(super) fn weigh(&self, obstacles: Vec<Difference>) -> (Vec<Difference>, Option<String>) {
+        if self.upgrade.options.replaces || obstacles.is_empty() {
+            return (obstacles, None);
+        }
+        let why = super::gate::describe(&obstacles.iter().collect::<Vec<_>>());
+        let remark = format!("clients must use the new ports, because the old ones are not forwarded: {why}");
+        (Vec::new(), Some(remark))
     }
 
     async fn begin_with(&self, ready: &Ready, phase: UpgradePhase) -> Result<Option<Instant>, String> {

@@ -51,7 +51,7 @@ pub(super) async fn bring_about(to: &Primary, pairs: &[Pair]) -> Result<Vec<Host
                 );
                 return Ok(without);
             }
-            () = tokio::time::sleep(LOOK_AGAIN) => move_on(&first.slots, &names).await?,
+            () = tokio::time::sleep(LOOK_AGAIN) => move_on(&first.to, &names).await?,
         }
     }
 }

@@ -86,8 +86,11 @@ impl Executor for Upgrades {
 }
 
 fn may_block_clients(step: UpgradeStep) -> bool {
-    use UpgradeStep::{Convert, CutOver, Enter, HandOver, Switched};
-    matches!(step, Enter(_) | CutOver | Switched(_) | Convert | HandOver)
+    use UpgradeStep::{BackUpAndFinish, Convert, CutOver, Enter, HandOver, Switched};
+    matches!(
+        step,
+        Enter(_) | CutOver | Switched(_) | Convert | HandOver | BackUpAndFinish
+    )
 }
 
 /// The steps that an abort may interrupt.
@@ -120,6 +123,11 @@ impl Job<'_> {
             UpgradeStep::Prepare => self.prepare().await?,
             UpgradeStep::Ready { .. } => self.stop_if_ordered().await?,
             UpgradeStep::Convert => self.convert().await?,
+            UpgradeStep::BackUpAndFinish => {
+                if self.bring().await? && self.back_up_before_finish().await {
+                    self.reach(UpgradePhase::Finished).await?;
+                }
+            }
             UpgradeStep::HandOver if self.bring().await? => return Ok(Then::Done),
             UpgradeStep::HandOver => return Ok(Then::RepeatAfter(Duration::from_millis(200))),
         }

@@ -2,16 +2,16 @@
 //! replicated, sequences follow, and the way back begins.
 
 use super::continuity::{self, Commits};
-use super::database_settings;
 use super::extension_rows::ExtensionRows;
 use super::link::{self, Begins, Gap, Link, text};
 use super::primary::Primary;
 use super::readers::{self, Reader, Since};
 use super::schema::Database;
+use super::sequences::Sequences;
 use super::slot_copies;
 use super::wal_marker;
 use crate::config::HostPort;
-use agent_postgres::{Session, sql_literal};
+use agent_postgres::Session;
 use futures::future::try_join_all;
 use std::time::Duration;
 
@@ -34,10 +34,7 @@ pub(super) struct Pair {
     pub database: Database,
     pub from: Session,
     pub to: Session,
-    /// The same side again, for the slot of the way back.
-    pub slots: Session,
-    /// Reads all sequences in one statement; `None` where there is none.
-    sequences: Option<String>,
+    sequences: Sequences,
     extension_rows: ExtensionRows,
     /// Those whose slots are ready on the other side.
     pub readers: Vec<Reader>,
@@ -50,14 +47,11 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
         let pair = Pair {
             from: from.open(name).await?,
             to: to.open(name).await?,
-            slots: to.open(name).await?,
             database: database.clone(),
-            sequences: None,
+            sequences: Sequences::default(),
             extension_rows: ExtensionRows::default(),
             readers: Vec::new(),
         };
-        let sequences = text(&pair.from, "list the sequences", SEQUENCES).await?;
-        let pair = Pair { sequences, ..pair };
         if continuity::verify(to, &pair.to).await?.is_none() {
             return Err(Gap::SubscriberFailedOver(name.clone()).to_string());
         }
@@ -65,12 +59,12 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
         // The side that has the clients is complete by definition, and becomes the subscriber.
         continuity::record_baseline(&pair.from, Commits::Synchronous).await?;
         pair.catch_up().await?;
-        database_settings::copy(&pair.from, &pair.to).await?;
         // What is done again when clients wait: here it shows what would fail, before anything is made that had to be taken back.
         pair.has_no_prepared_transaction().await?;
-        pair.carry_sequences().await?;
+        let sequences = Sequences::prepare(&pair.from, &pair.to).await?;
         let extension_rows = ExtensionRows::prepare(&pair.from, &pair.to).await?;
         let pair = Pair {
+            sequences,
             extension_rows,
             ..pair
         };
@@ -93,7 +87,7 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
 
 impl Ready {
     /// What people should know once clients have changed sides; empty if nothing.
-    pub fn remarks(&self) -> String {
+    pub fn remarks(&self, mut remarks: Vec<String>) -> String {
         let readers = |goes_on: bool| {
             let readers = self.pairs.iter().flat_map(|pair| {
                 let database = &pair.database.name;
@@ -108,7 +102,6 @@ impl Ready {
         let (anew, where_they_were) = (readers(false), readers(true));
         let without = self.without_slot.iter().map(HostPort::to_string);
         let without = without.collect::<Vec<_>>().join(", ");
-        let mut remarks = Vec::new();
         if !anew.is_empty() {
             remarks.push(format!(
                 "logical replication consumers continue with the same slot names and receive the last few seconds of changes twice: {anew}"
@@ -140,7 +133,7 @@ impl Ready {
 pub(super) async fn leave_readers(pairs: &[Pair]) {
     for pair in pairs {
         for reader in pair.readers.iter().filter(|reader| reader.since == Since::Now) {
-            if let Err(why) = readers::drop_slot(&pair.slots, &reader.slot).await {
+            if let Err(why) = readers::drop_slot(&pair.to, &reader.slot).await {
                 tracing::warn!(
                     slot = reader.slot,
                     why,
@@ -151,21 +144,22 @@ pub(super) async fn leave_readers(pairs: &[Pair]) {
     }
 }
 
-/// With all clients gone from `from`: has everything that they have committed arrive, and the way back begin.
-pub(super) async fn turn_over(pairs: &[Pair]) -> Result<(), String> {
-    try_join_all(pairs.iter().map(|pair| async move {
+/// With all clients gone from `from`: has everything that they have committed arrive, runs `copy_rest`, and starts the way back.
+pub(super) async fn turn_over(
+    pairs: &[Pair],
+    copy_rest: impl Future<Output = Result<(), String>>,
+) -> Result<(), String> {
+    let drain = try_join_all(pairs.iter().map(|pair| async move {
         pair.has_no_prepared_transaction().await?;
         pair.pass_a_mark(WITHIN).await?;
-        // These commit on the other side, and belong to what is made safe there.
         pair.extension_rows.carry(&pair.from, &pair.to).await?;
-        let (carried, moved) = tokio::join!(
-            pair.carry_sequences(),
-            link::begin_here(&pair.slots, &pair.database)
-        );
-        carried.and(moved)
-    }))
-    .await
-    .map(drop)
+        pair.sequences.copy_changes(&pair.from, &pair.to).await
+    }));
+    tokio::try_join!(drain, copy_rest)?;
+    let begin = pairs
+        .iter()
+        .map(|pair| link::begin_here(&pair.to, &pair.database));
+    try_join_all(begin).await.map(drop)
 }
 
 /// Replicates the other way: `from` took the clients over from `to`.
@@ -237,14 +231,6 @@ pub(super) async fn pass_a_mark(
     Ok(())
 }
 
-/// One statement that reads every sequence, as the sequences themselves have it: `pg_sequences` rounds what was never used.
-const SEQUENCES: &str = "SELECT string_agg(format('SELECT %L, last_value, is_called FROM %I.%I', \
-    format('%I.%I', n.nspname, c.relname), n.nspname, c.relname), ' UNION ALL ') \
-    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' AND n.nspname NOT IN ('pgctl', 'pgctl_upgrade') \
-    AND (NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e') \
-    OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension))";
-
 impl Pair {
     /// Waits until a commit reaches the other side within [`MAX_LAG`].
     async fn catch_up(&self) -> Result<(), String> {
@@ -276,30 +262,5 @@ impl Pair {
                 self.database.name
             )),
         }
-    }
-
-    async fn carry_sequences(&self) -> Result<(), String> {
-        let Some(read) = &self.sequences else {
-            return Ok(());
-        };
-        let rows = self.from.rows("read the sequences", read, WITHIN).await;
-        let rows = rows.map_err(|error| error.to_string())?;
-        let set = rows.iter().map(|row| match row.as_slice() {
-            [Some(name), Some(value), Some(called)] => {
-                Ok(format!("setval({}, {value}, '{called}')", sql_literal(name)))
-            }
-            _ => Err("could not read the value of a sequence".to_owned()),
-        });
-        let set: Vec<String> = set.collect::<Result<_, _>>()?;
-        // A statement has 1,664 columns at most.
-        for some in set.chunks(1_000) {
-            text(
-                &self.to,
-                "set the sequences",
-                &format!("SELECT {}", some.join(", ")),
-            )
-            .await?;
-        }
-        Ok(())
     }
 }

@@ -1,14 +1,17 @@
 //! `pgctl upgrade`: another major version, with a way back.
 
+mod replacement;
+mod reports;
+
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::session::{Intent, Session};
-use crate::wall_time::{span, utc};
 use proto::upgrade::upgrade_client::UpgradeClient;
 use proto::upgrade::{
     CompareRequest, DirectRequest, PlanReply, PlanRequest, StartRequest, Status, StatusRequest, UpgradeState,
 };
+use reports::{blocked, finished, moved, show, tell_plan};
 use std::time::{Duration, Instant};
 use tonic::Response;
 use tonic::transport::Channel;
@@ -40,12 +43,12 @@ const LONG: Duration = Duration::from_secs(120);
 #[command(after_help = "\
 Examples:
   pgctl upgrade plan --to 18     # check the prerequisites; changes nothing
-  pgctl upgrade start --to 18
+  pgctl upgrade start --to 18 --replace
   pgctl upgrade status
   pgctl upgrade cutover
   pgctl upgrade rollback
   pgctl upgrade finish
-  pgctl upgrade start --to 18 --pg-upgrade    # then cutover: clients wait for pg_upgrade --link")]
+  pgctl upgrade start --to 18 --replace --pg-upgrade    # then cutover: clients wait for pg_upgrade --link")]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
@@ -62,7 +65,9 @@ enum Command {
     /// Show the progress of the upgrade
     Status,
     /// Switch clients to the new cluster; if the cutover times out, they stay on the old cluster
-    Cutover(Answer),
+    ///
+    /// First compares both clusters, and copies what replication does not. Any other difference must be accepted.
+    Cutover(Accepting),
     /// Switch clients back to the old cluster, keeping all writes (except after --pg-upgrade)
     Rollback(RollbackArgs),
     /// Pause copying and replication; the old cluster retains the WAL that is not yet replicated
@@ -75,8 +80,8 @@ enum Command {
     Compare,
     /// Abort the upgrade and remove the new cluster, before a cutover or after a rollback
     Abort(Answer),
-    /// Complete the upgrade and remove reverse replication; rollback is then impossible
-    Finish(Answer),
+    /// Back up the new cluster and complete the upgrade; rollback is then impossible
+    Finish(Accepting),
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -110,13 +115,43 @@ struct RollbackArgs {
     #[arg(long)]
     accept_data_loss: bool,
     #[command(flatten)]
-    answer: Answer,
+    answer: Accepting,
+}
+
+#[derive(Debug, clap::Args)]
+struct Accepting {
+    /// Proceed despite the difference that an earlier attempt has named; a trailing * matches any rest (repeatable)
+    #[arg(long, value_name = "NAME")]
+    accept: Vec<String>,
+    /// Do not prompt for confirmation
+    #[arg(long, short = 'y')]
+    yes: bool,
+}
+
+impl Accepting {
+    fn request(&self, order: &str) -> DirectRequest {
+        DirectRequest {
+            accept: self.accept.clone(),
+            ..request(order)
+        }
+    }
+}
+
+fn request(order: &str) -> DirectRequest {
+    DirectRequest {
+        request: Session::request_id(),
+        order: order.to_owned(),
+        ..DirectRequest::default()
+    }
 }
 
 #[derive(Debug, clap::Args)]
 struct StartArgs {
     #[command(flatten)]
     version: Version,
+    /// Give the new cluster this cluster's name and, at `finish`, its ports and its place on every node (recommended)
+    #[arg(long)]
+    replace: bool,
     /// Number to add to this cluster's ports to get the new cluster's ports
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     port_offset: u32,
@@ -156,9 +191,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                     LOOKS,
                 ),
             };
-            output::warn_unlogged("the cutover");
+            if in_place {
+                output::warn_unlogged("the cutover");
+            }
             confirm(question, answer.yes)?;
-            let end = order(&session, "cutover", false, &["switched"], undone).await?;
+            let end = order(&session, answer.request("cutover"), &["switched"], undone).await?;
             let end = with_its_pause(&session, end, looks).await;
             moved(
                 globals.output,
@@ -173,12 +210,22 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             // What is refused without the flag need not be asked first.
             confirm(question, args.answer.yes || !args.accept_data_loss)?;
             // This rollback is never undone. An agent that still shows "switched" is only lagging.
-            order(&session, "rollback", args.accept_data_loss, &[], &[]).await?;
+            let request = DirectRequest {
+                accept_data_loss: args.accept_data_loss,
+                ..request("rollback")
+            };
+            order(&session, request, &[], &[]).await?;
             output::line("the old version is serving clients again, and the new cluster is removed")
         }
         Command::Rollback(args) => {
             confirm("Switch all clients back to the old cluster?", args.answer.yes)?;
-            let end = order(&session, "rollback", false, &["following"], &["switched"]).await?;
+            let end = order(
+                &session,
+                args.answer.request("rollback"),
+                &["following"],
+                &["switched"],
+            )
+            .await?;
             let end = with_its_pause(&session, end, LOOKS).await;
             moved(
                 globals.output,
@@ -191,7 +238,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Command::Compare => compare(globals).await,
         Command::Abort(answer) => {
             confirm("Abort the upgrade and remove the new cluster?", answer.yes)?;
-            order(&session, "abort", false, &[], &[]).await?;
+            order(&session, request("abort"), &[], &[]).await?;
             output::line("upgrade aborted; each node removes its part of the new cluster")
         }
         Command::Finish(answer) => {
@@ -199,7 +246,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 "Finish the upgrade? Rollback will no longer be possible.",
                 answer.yes,
             )?;
-            let end = order(&session, "finish", false, &["finished"], &["switched"]).await?;
+            let old = session.cluster().await?;
+            let end = order(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
+            if end.replace {
+                replacement::wait(&session, &old).await;
+            }
             if globals.output == Format::Json {
                 return output::json(&end);
             }
@@ -257,44 +308,6 @@ async fn plan(session: &Session, version: &Version) -> Result<PlanReply, Failure
     ask(session, Intent::Read, asked).await
 }
 
-fn tell_plan(format: Format, to: u32, reply: &PlanReply) -> Result<(), Failure> {
-    if format == Format::Json {
-        output::json(reply)?;
-    } else {
-        output::line(format!(
-            "Upgrade from {} to {to}: {} in all databases (checked on {})",
-            version_name(reply.server_version),
-            agent_core::units::Size(reply.bytes),
-            reply.node
-        ))?;
-        for check in &reply.checks {
-            output::line(format!("{:<5}  {}", check.verdict.to_uppercase(), check.title))?;
-            for found in &check.found {
-                output::line(format!("         {found}"))?;
-            }
-            if !check.next.is_empty() {
-                output::line(format!("       > {}", check.next))?;
-            }
-        }
-    }
-    match blocked(reply) {
-        0 => Ok(()),
-        blocked => Err(Failure::Refused {
-            id: "upgrade-blocked".to_owned(),
-            message: format!("{blocked} of {} checks block the upgrade", reply.checks.len()),
-            next: "Fix the problems marked BLOCK, then run `pgctl upgrade plan` again.".to_owned(),
-        }),
-    }
-}
-
-fn blocked(reply: &PlanReply) -> usize {
-    reply
-        .checks
-        .iter()
-        .filter(|check| check.verdict == "block")
-        .count()
-}
-
 async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
     let reply = plan(&globals.session()?.at_least(LONG), &args.version).await?;
     if blocked(&reply) > 0 {
@@ -312,6 +325,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         port_offset: args.port_offset,
         pg_upgrade: args.version.pg_upgrade.clone().unwrap_or_default(),
         copies_files: args.version.copy_files,
+        replace: args.replace,
     };
     let asked = async |mut client: Client| client.start(request.clone()).await;
     let begun = ask(&globals.session()?.at_least(LONG), Intent::Write, asked).await?;
@@ -319,12 +333,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
 }
 
 async fn direct(globals: &Globals, order: &str) -> Result<(), Failure> {
-    let request = DirectRequest {
-        request: Session::request_id(),
-        order: order.to_owned(),
-        accept_data_loss: false,
-        ..Default::default()
-    };
+    let request = request(order);
     let asked = async |mut client: Client| client.direct(request.clone()).await;
     let status = ask(&globals.session()?, Intent::Write, asked).await?;
     show(globals.output, &status)
@@ -377,17 +386,10 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
 /// empty, until there is no upgrade.
 async fn order(
     session: &Session,
-    order: &str,
-    accept_data_loss: bool,
+    request: DirectRequest,
     done: &[&str],
     undone: &[&str],
 ) -> Result<UpgradeState, Failure> {
-    let request = DirectRequest {
-        request: Session::request_id(),
-        order: order.to_owned(),
-        accept_data_loss,
-        ..Default::default()
-    };
     let asked = async |mut client: Client| client.direct(request.clone()).await;
     let mut last = match ask(session, Intent::Write, asked).await {
         // The request ID makes a second attempt safe.
@@ -397,16 +399,27 @@ async fn order(
         answer => answer?,
     };
     let mut told = String::new();
+    let mut seen = None;
     let mut reason_awaited = REASON_LOOKS;
     let mut news = (String::new(), Instant::now());
     loop {
         let Some(upgrade) = last.upgrade else {
+            // Only an agent that has already moved to the new cluster knows of no upgrade after a finish.
+            if let Some(finishing) = seen.filter(|it: &UpgradeState| it.replace && request.order == "finish")
+            {
+                return Ok(UpgradeState {
+                    phase: "finished".to_owned(),
+                    phase_enum: proto::upgrade::Phase::Finished.into(),
+                    ..finishing
+                });
+            }
             if !done.is_empty() {
                 return Err(unconfirmed("the agent reports no upgrade in progress"));
             }
             session.wait_until_visible().await;
             return Ok(UpgradeState::default());
         };
+        seen = Some(upgrade.clone());
         if news.0 != upgrade.phase {
             news = (upgrade.phase.clone(), Instant::now());
         } else if news.1.elapsed() > QUIET {
@@ -425,7 +438,9 @@ async fn order(
             told.clone_from(&upgrade.note);
         }
         if done.contains(&upgrade.phase.as_str()) {
-            session.wait_until_visible().await;
+            if !(upgrade.replace && upgrade.phase == "finished") {
+                session.wait_until_visible().await;
+            }
             return Ok(upgrade);
         }
         if undone.contains(&upgrade.phase.as_str()) && upgrade.order.is_empty() {
@@ -465,61 +480,4 @@ async fn with_its_pause(session: &Session, end: UpgradeState, looks: u32) -> Upg
         }
     }
     end
-}
-
-fn moved(format: Format, end: &UpgradeState, what: &str) -> Result<(), Failure> {
-    if format == Format::Json {
-        return output::json(end);
-    }
-    let pause = end
-        .pause_ms
-        .map_or_else(String::new, |pause| format!(" (write downtime: {pause} ms)"));
-    output::line(format!("{what}{pause}"))?;
-    match end.note.as_str() {
-        "" => Ok(()),
-        note => output::line(note),
-    }
-}
-
-fn finished(end: &UpgradeState) -> Result<(), Failure> {
-    output::line(format!(
-        "upgrade finished. To replace the old agents with the new ones on port {}, run this on one node at a time:\n  cp {} /etc/pgctl/node.toml && systemctl restart pgctl-agent",
-        end.agents
-            .first()
-            .and_then(|agent| agent.rsplit(':').next())
-            .unwrap_or("?"),
-        end.node_file
-    ))
-}
-
-fn show(format: Format, status: &Status) -> Result<(), Failure> {
-    if format == Format::Json {
-        return output::json(status);
-    }
-    let Some(upgrade) = &status.upgrade else {
-        return output::line(
-            "no upgrade is in progress; check the prerequisites with `pgctl upgrade plan --to VERSION`",
-        );
-    };
-    output::line(format!("to PostgreSQL {}: {}", upgrade.to, upgrade.phase))?;
-    let fact = |name: &str, value: String| output::line(format!("  {name:<12} {value}"));
-    fact("begun", utc(upgrade.since_unix_ms))?;
-    if !upgrade.pg_upgrade.is_empty() {
-        fact("by", format!("pg_upgrade --{}", upgrade.pg_upgrade))?;
-    }
-    if !upgrade.order.is_empty() {
-        fact("ordered", upgrade.order.clone())?;
-    }
-    if !upgrade.note.is_empty() {
-        fact("now", upgrade.note.clone())?;
-    }
-    if let Some(pause) = upgrade.pause_ms {
-        fact("write pause", span(pause))?;
-    }
-    fact("new agents", upgrade.agents.join(","))?;
-    fact("new servers", upgrade.servers.join(","))
-}
-
-fn version_name(number: u32) -> String {
-    format!("{}.{}", number / 10_000, number % 10_000)
 }

@@ -241,6 +241,7 @@ impl ClusterState {
             Command::Restart { request, act, at } => self.change_restart(request.as_ref(), act, *at),
             Command::Site { act, at, .. } => self.change_site(act, *at),
             Command::Upgrade { request, act, at } => self.change_upgrade(request.as_ref(), act, *at),
+            Command::Inherit { from, at } => self.inherit(from, *at),
             Command::Note { kind, text, at } => {
                 self.record(*at, kind, text.clone());
                 Ok(Applied::Done)
@@ -403,7 +404,7 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
-    fn change_settings(&mut self, settings: &Settings, by: &str, at: WallTime) -> Outcome {
+    pub(super) fn change_settings(&mut self, settings: &Settings, by: &str, at: WallTime) -> Outcome {
         if settings.version != self.settings.version {
             return Err(conflict(
                 "settings-changed",
@@ -495,6 +496,7 @@ impl Command {
             | Command::DropFailoverOrder { .. }
             | Command::Duty(_)
             | Command::RaiseLevel { .. }
+            | Command::Inherit { .. }
             | Command::Note { .. } => None,
         }
     }

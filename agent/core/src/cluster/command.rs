@@ -267,6 +267,11 @@ pub enum Command {
         act: Box<super::ProcedureAct>,
         at: WallTime,
     },
+    /// The new cluster of a major upgrade takes over changes of the old one's state; from level 3 on.
+    Inherit {
+        from: Box<super::Predecessor>,
+        at: WallTime,
+    },
 }
 
 /// Why an epoch was granted.
@@ -388,6 +393,7 @@ macro_rules! with_time {
             | Command::Restart { at: $at, .. }
             | Command::Site { at: $at, .. }
             | Command::Note { at: $at, .. }
+            | Command::Inherit { at: $at, .. }
             | Command::Procedure { at: $at, .. }
     };
 }

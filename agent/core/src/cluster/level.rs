@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// * 0: commit 0b0d566.
 /// * 1: rules and pledges name data directories; a grant carries what its gate found.
 /// * 2: clients can be refused; major upgrades; switchovers at a time to come; tags, `sync_site`, PostgreSQL's own settings; pauses that end.
-/// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; procedure records and conflicts.
+/// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; procedure records and conflicts;
+///   options, inheritance and port forwarding in upgrades.
 pub const FEATURE_LEVEL: u64 = 3;
 
 /// What the coordinator's gate found, and in which state of the cluster.
@@ -159,6 +160,8 @@ impl Command {
                 | Command::Rollout { .. }
                 | Command::AdmitClients { .. }
                 | Command::Upgrade { .. }
+                // Revises the state itself if it changes more than the health of the upgrade.
+                | Command::Inherit { .. }
                 | Command::PlanSwitchover { .. }
                 | Command::Present { .. }
                 | Command::RecordPoolerPause { .. }

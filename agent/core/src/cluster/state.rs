@@ -126,10 +126,13 @@ pub struct ClusterState {
     /// From level 3 on.
     #[serde(default, skip_serializing_if = "super::Procedures::is_empty")]
     pub procedures: super::Procedures,
+    /// The old cluster, if a major upgrade has created this one; from level 3 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub predecessor: Option<super::Predecessor>,
 }
 
 /// What an older agent does not know is written only where it says something.
-fn is_zero(number: &u64) -> bool {
+pub(super) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 

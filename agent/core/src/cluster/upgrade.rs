@@ -6,7 +6,9 @@
 //! see [`super::upgrade_in_place`].
 
 use super::apply::{Outcome, conflict};
-use super::{Admission, Applied, ClusterState, ProcedureKind, Transfer};
+use super::{
+    Admission, Applied, ClusterState, ProcedureKind, Transfer, UpgradeHealth, UpgradeOptions, UpgradeUpdate,
+};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::redact::Secret;
 use crate::time::WallTime;
@@ -120,6 +122,20 @@ pub struct Upgrade {
     pub note: Option<String>,
     /// How long nobody could write at the last change of sides, milliseconds.
     pub pause_ms: Option<u64>,
+    /// This and the following fields are set from level 3 on.
+    #[serde(default, skip_serializing_if = "UpgradeOptions::is_empty")]
+    pub options: UpgradeOptions,
+    /// See [`Upgrade::accepts`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub accepted: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<UpgradeHealth>,
+    /// The old ports lead to the new cluster while it accepts clients.
+    #[serde(default, skip_serializing_if = "super::state::is_false")]
+    pub forwards_ports: bool,
+    /// Counts the [`UpgradeUpdate`]s.
+    #[serde(default, skip_serializing_if = "super::state::is_zero")]
+    pub updates: u64,
 }
 
 impl std::fmt::Debug for Upgrade {
@@ -146,6 +162,8 @@ pub enum UpgradeAct {
         transfer: Option<Transfer>,
         #[serde(default, skip_serializing_if = "super::state::is_false")]
         copies_files: bool,
+        #[serde(default, skip_serializing_if = "UpgradeOptions::is_empty")]
+        options: UpgradeOptions,
     },
     /// An operator's.
     Order { order: UpgradeOrder },
@@ -173,6 +191,8 @@ pub enum UpgradeAct {
     },
     /// A node's: its agent and server of the new cluster have ended, and its voice in the new cluster's lease has run out.
     Ended { id: RequestId, node: NodeId },
+    /// From level 3 on.
+    Update { id: RequestId, update: UpgradeUpdate },
 }
 
 impl std::fmt::Debug for UpgradeAct {
@@ -185,6 +205,7 @@ impl std::fmt::Debug for UpgradeAct {
             UpgradeAct::Gone { .. } => f.write_str("Gone"),
             UpgradeAct::Stopped { .. } => f.write_str("Stopped"),
             UpgradeAct::Ended { node, .. } => write!(f, "Ended({node})"),
+            UpgradeAct::Update { update, .. } => write!(f, "Update({update:?})"),
         }
     }
 }
@@ -266,6 +287,7 @@ impl ClusterState {
                 password,
                 transfer,
                 copies_files,
+                options,
             } => {
                 self.admit(ProcedureKind::Upgrade)?;
                 let Some(id) = request else {
@@ -299,10 +321,16 @@ impl ClusterState {
                     new_turn: 0,
                     note: None,
                     pause_ms: None,
+                    options: options.clone(),
+                    accepted: BTreeSet::new(),
+                    health: None,
+                    forwards_ports: false,
+                    updates: 0,
                 });
                 Ok(Applied::Done)
             }
             UpgradeAct::Order { order } => self.order_upgrade(*order, at),
+            UpgradeAct::Update { id, update } => self.update_upgrade(id, update, at),
             UpgradeAct::Stopped { id, released } => self.stopped_for_upgrade(id, released, at),
             UpgradeAct::Ended { id, node } => self.new_side_ended(id, *node, at),
             UpgradeAct::Reach {
@@ -420,6 +448,8 @@ impl ClusterState {
         let before = std::mem::replace(&mut upgrade.phase, phase);
         if served != upgrade.new_side().refused.is_none() {
             upgrade.new_turn += 1;
+            // It described replication in the other direction.
+            upgrade.health = None;
         }
         upgrade.phase_since = at;
         if phase == UpgradePhase::Stopping {

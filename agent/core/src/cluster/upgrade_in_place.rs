@@ -5,7 +5,7 @@
 
 use super::apply::{Outcome, conflict};
 use super::upgrade::{no_upgrade, not_now};
-use super::{Applied, ClusterState, Upgrade, UpgradeOrder, UpgradePhase};
+use super::{Applied, ClusterState, NO_BACKUP, Upgrade, UpgradeOrder, UpgradePhase};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -49,6 +49,7 @@ impl Upgrade {
         match (self.phase, to) {
             (Building, Ready) | (Ready, Building) => true,
             (Ready, Stopping) => self.order == Some(UpgradeOrder::Cutover),
+            (Switched, UpgradePhase::Finished) => self.order == Some(UpgradeOrder::Finish),
             // Done, or undone.
             (Converting, Switched) | (Stopping | Converting, Building) => true,
             _ => false,
@@ -61,10 +62,11 @@ impl ClusterState {
     #[must_use]
     pub fn stands_still(&self) -> Option<UpgradePhase> {
         use UpgradePhase::{Converting, Finished, RollingBack, Stopping, Switched};
+        let is_replaced = |upgrade: &Upgrade| upgrade.options.replaces && upgrade.phase == Finished;
         let upgrade = self
             .upgrade
             .as_ref()
-            .filter(|upgrade| upgrade.transfer.is_some())?;
+            .filter(|upgrade| upgrade.transfer.is_some() || is_replaced(upgrade))?;
         let stands = matches!(
             upgrade.phase,
             Stopping | Converting | Switched | RollingBack | Finished
@@ -101,8 +103,11 @@ impl ClusterState {
                  run \"pgctl upgrade finish\" to complete the upgrade",
             ));
         }
+        let needs_backup = upgrade.options.backs_up && !upgrade.accepts(NO_BACKUP);
         let next = match (order, phase) {
-            (UpgradeOrder::Cutover, Ready) => {
+            (UpgradeOrder::Cutover, Ready) | (UpgradeOrder::Finish, Switched)
+                if order == UpgradeOrder::Cutover || needs_backup =>
+            {
                 upgrade.order = Some(order);
                 upgrade.note = None;
                 return Ok(Applied::Done);

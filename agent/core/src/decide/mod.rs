@@ -2,6 +2,7 @@
 
 pub mod cluster;
 pub mod node;
+pub mod replacement;
 
 use crate::reason::Reason;
 use crate::time::MonoTime;

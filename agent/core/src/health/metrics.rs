@@ -19,6 +19,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     archive(&mut page, &facts);
     cluster(&mut page, &facts);
     procedures(&mut page, &facts);
+    upgrade(&mut page, &facts);
     page.into_text()
 }
 
@@ -93,6 +94,36 @@ fn procedures(page: &mut Page, facts: &Facts<'_>) {
         "For each procedure in progress: 1 if the last attempt at its current step failed.",
         series,
     );
+}
+
+/// After a cutover, the old HTTP port leads to the new cluster, so both clusters report these.
+fn upgrade(page: &mut Page, facts: &Facts<'_>) {
+    let state = &facts.snapshot.state;
+    let health = match (&state.upgrade, &state.predecessor) {
+        (Some(upgrade), _) => upgrade.current_health(),
+        (None, Some(predecessor)) => predecessor.health.as_ref(),
+        (None, None) => None,
+    };
+    let Some(health) = health else { return };
+    page.gauge(
+        "pgctl_upgrade_replication_failing",
+        "During a major upgrade: 1 if an error stops replication between the clusters.",
+        truth(health.error.is_some()),
+    );
+    if let Some(lag) = health.lag_bytes {
+        page.gauge(
+            "pgctl_upgrade_lag_bytes",
+            "During a major upgrade: WAL that the subscribing cluster has not confirmed, in whole mebibytes.",
+            count(lag),
+        );
+    }
+    if let Some(possible) = health.can_roll_back {
+        page.gauge(
+            "pgctl_upgrade_rollback_possible",
+            "After the cutover of a major upgrade: 1 if a rollback would keep all writes.",
+            truth(possible),
+        );
+    }
 }
 
 fn lease(page: &mut Page, facts: &Facts<'_>) {

@@ -327,6 +327,7 @@ fn new_conflicts_apply_only_once_every_agent_knows_them() {
             password: "x".into(),
             transfer: None,
             copies_files: false,
+            options: Default::default(),
         }),
         at: AT,
     };

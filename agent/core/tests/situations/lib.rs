@@ -29,3 +29,4 @@ mod slots;
 mod stalled;
 mod stonith;
 mod upgrade;
+mod upgrade_inheritance;

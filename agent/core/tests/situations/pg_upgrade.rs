@@ -62,6 +62,7 @@ fn ready() -> ClusterState {
         password: "x".into(),
         transfer: Some(Transfer::Link),
         copies_files: false,
+        options: Default::default(),
     };
     does(&mut state, begin).expect("nothing is in the way");
     reach(&mut state, UpgradePhase::Ready).expect("pg_upgrade found nothing");

@@ -108,6 +108,7 @@ fn start(kind: &str, id: &str) -> Command {
                 password: Default::default(),
                 transfer: None,
                 copies_files: false,
+                options: Default::default(),
             };
             Command::Upgrade {
                 request,

@@ -31,6 +31,7 @@ fn at_work() -> ClusterState {
             password: "x".into(),
             transfer: None,
             copies_files: false,
+            options: Default::default(),
         }),
         at: AT,
     };

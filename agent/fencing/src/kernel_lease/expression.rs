@@ -22,6 +22,7 @@ pub(super) enum Port {
 /// RST and ACK of the TCP header's byte of flags.
 const RST: u8 = 0x04;
 const RST_ACK: u8 = 0x14;
+const SYN: u8 = 0x02;
 
 /// The expressions of one rule, in the order in which they are to be tried.
 pub(super) struct Expressions<'a>(pub(super) &'a mut Messages);
@@ -157,6 +158,38 @@ impl Expressions<'_> {
                 m.number(nf::NFTA_PAYLOAD_CSUM_TYPE, libc::NFT_PAYLOAD_CSUM_INET as u32);
                 m.number(nf::NFTA_PAYLOAD_CSUM_OFFSET, 16);
             })
+    }
+
+    /// `tcp flags syn`, after a test of the protocol.
+    pub(super) fn opens_connection(&mut self) -> &mut Self {
+        self.load(TRANSPORT, 13, 1)
+            .mask(&[SYN], &[0])
+            .compare(libc::NFT_CMP_NEQ, &[0])
+    }
+
+    /// `fib daddr type local`
+    pub(super) fn is_for_this_host(&mut self) -> &mut Self {
+        self.add("fib", |m| {
+            m.number(nf::NFTA_FIB_DREG, REGISTER);
+            m.number(nf::NFTA_FIB_RESULT, nf::NFT_FIB_RESULT_ADDRTYPE);
+            m.number(nf::NFTA_FIB_FLAGS, nf::NFTA_FIB_F_DADDR);
+        })
+        .compare(libc::NFT_CMP_EQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes())
+    }
+
+    /// `dnat to :PORT`
+    pub(super) fn translate_port(&mut self, port: u16) {
+        self.add("immediate", |m| {
+            m.number(nf::NFTA_IMMEDIATE_DREG, REGISTER);
+            m.nest(nf::NFTA_IMMEDIATE_DATA, |m| {
+                m.bytes_of(nf::NFTA_DATA_VALUE, &port.to_be_bytes())
+            });
+        })
+        .add("nat", |m| {
+            m.number(nf::NFTA_NAT_TYPE, libc::NFT_NAT_DNAT as u32);
+            m.number(nf::NFTA_NAT_FAMILY, u32::from(nf::FAMILY));
+            m.number(nf::NFTA_NAT_REG_PROTO_MIN, REGISTER);
+        });
     }
 
     /// `counter`

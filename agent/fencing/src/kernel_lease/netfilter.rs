@@ -15,6 +15,7 @@ pub(super) mod message {
     pub(in super::super) const DELTABLE: u16 = libc::NFT_MSG_DELTABLE as u16;
     pub(in super::super) const NEWCHAIN: u16 = libc::NFT_MSG_NEWCHAIN as u16;
     pub(in super::super) const NEWRULE: u16 = libc::NFT_MSG_NEWRULE as u16;
+    pub(in super::super) const DELRULE: u16 = libc::NFT_MSG_DELRULE as u16;
     pub(in super::super) const NEWSET: u16 = libc::NFT_MSG_NEWSET as u16;
     pub(in super::super) const NEWSETELEM: u16 = libc::NFT_MSG_NEWSETELEM as u16;
     pub(in super::super) const GETSETELEM: u16 = libc::NFT_MSG_GETSETELEM as u16;
@@ -103,6 +104,16 @@ pub(super) const NFTA_META_DREG: u16 = 1;
 pub(super) const NFTA_META_KEY: u16 = 2;
 
 pub(super) const NFTA_REJECT_TYPE: u16 = 1;
+
+pub(super) const NFTA_FIB_DREG: u16 = 1;
+pub(super) const NFTA_FIB_RESULT: u16 = 2;
+pub(super) const NFTA_FIB_FLAGS: u16 = 3;
+pub(super) const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
+pub(super) const NFTA_FIB_F_DADDR: u32 = 2;
+
+pub(super) const NFTA_NAT_TYPE: u16 = 1;
+pub(super) const NFTA_NAT_FAMILY: u16 = 2;
+pub(super) const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 
 /// Key types as the `nft` program numbers them (`include/datatype.h`), so that it can print the sets.
 pub(super) const NFT_TYPE_INET_SERVICE: u32 = 13;

@@ -13,13 +13,18 @@ pub struct Place {
     pub(super) address: Option<IpAddr>,
 }
 
+/// Distinguishes the tables of several agents on one host.
+pub(super) fn digest_of(state_dir: &Path) -> String {
+    let digest = Sha256::digest(state_dir.as_os_str().as_encoded_bytes());
+    digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+}
+
 impl Place {
     /// The place of the server that listens at `listen` and whose agent keeps its state in `state_dir`. Two agents on one
     /// host have different ones; an agent that starts again has the same.
     #[must_use]
     pub fn new(listen: SocketAddr, state_dir: &Path) -> Place {
-        let digest = Sha256::digest(state_dir.as_os_str().as_encoded_bytes());
-        let digest: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+        let digest = digest_of(state_dir);
         Place {
             table: format!("pgctl_{}_{digest}", listen.port()),
             port: listen.port(),

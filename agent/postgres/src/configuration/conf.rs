@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) const INCLUDE_FILE: &str = "pgctl.conf";
 /// Says by itself whether clients are let in.
-const CLIENTS_FILE: &str = "pgctl.clients.conf";
+pub(crate) const CLIENTS_FILE: &str = "pgctl.clients.conf";
 const INCLUDE_LINE: &str =
     "include 'pgctl.conf' # must stay the last line: the agent's settings have the last word";
 /// Configuration is for its owner alone.
@@ -97,7 +97,12 @@ impl Instance {
         let password = self.passfile_content(conf);
         durable_file::replace_at_once(&passfile(self.config()), &password, MODE)?;
         self.take_configuration_over()?;
-        let mut changed = self.write_certificates()?;
+        // The cutover compares both configurations, so a failure here need not keep the server from running.
+        let mut changed = self.import_configuration(conf).unwrap_or_else(|error| {
+            tracing::warn!(%error, "could not copy the old server's configuration");
+            true
+        });
+        changed |= self.write_certificates()?;
         changed |= self.write_door(conf)?;
         changed |= self.write_access_rules(conf)?;
         if !data_dir.join(INCLUDE_FILE).exists() {
@@ -340,7 +345,7 @@ fn with_lines(content: &[u8], stays: impl Fn(&str) -> bool) -> Vec<u8> {
 }
 
 /// `content` with our include line at its very end and nowhere else.
-fn with_include_last(content: &[u8]) -> Vec<u8> {
+pub(crate) fn with_include_last(content: &[u8]) -> Vec<u8> {
     let ours = |line: &str| {
         parse_setting(line).is_some_and(|(name, value)| name == "include" && value == INCLUDE_FILE)
     };

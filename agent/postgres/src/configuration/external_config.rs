@@ -2,8 +2,9 @@
 //! `pg_ident.conf` in `/etc/postgresql/VERSION/NAME`. The agent needs them in the data directory, which is copied as a whole to
 //! other nodes.
 
-use crate::configuration::conf::{INCLUDE_FILE, SettingLine, setting_lines};
+use crate::configuration::conf::{CLIENTS_FILE, INCLUDE_FILE, SettingLine, setting_lines};
 use crate::configuration::conf_text::quote_setting;
+use crate::major_upgrade::predecessor::{operator_files, write_operator_file};
 use crate::processes::proc_table::find_postmaster;
 use crate::{Instance, PgError, data_directory::durable_file};
 use std::collections::BTreeMap;
@@ -61,12 +62,15 @@ impl Instance {
     pub(crate) fn hand_configuration_on(&self, new: &Path) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let main = data_dir.join("postgresql.conf");
-        let text = taken_over(&main, &settings_in(&main));
+        let text = taken_over(&main, &portable_settings(&main));
         durable_file::replace(&new.join("postgresql.conf"), text, MODE)?;
         for name in ["postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"] {
             let old = data_dir.join(name);
             let content = os_account::read(&old).map_err(PgError::file("read", &old))?;
             durable_file::replace(&new.join(name), content, MODE)?;
+        }
+        for (name, content) in operator_files(data_dir)? {
+            write_operator_file(data_dir, new, &name, &content)?;
         }
         Ok(())
     }
@@ -91,7 +95,7 @@ impl Instance {
 }
 
 /// The text of a `postgresql.conf` with what was set in another one.
-fn taken_over(from: &Path, settings: &BTreeMap<String, String>) -> String {
+pub(crate) fn taken_over(from: &Path, settings: &BTreeMap<String, String>) -> String {
     let kept = settings
         .iter()
         .filter(|(name, _)| !LEFT_OUT.contains(&name.as_str()));
@@ -108,9 +112,28 @@ fn taken_over(from: &Path, settings: &BTreeMap<String, String>) -> String {
 fn settings_in(main: &Path) -> BTreeMap<String, String> {
     let lines = setting_lines(main).into_iter();
     lines
-        .filter(|line| line.file.file_name().is_none_or(|name| name != INCLUDE_FILE))
+        .filter(|line| {
+            line.file
+                .file_name()
+                .is_none_or(|name| name != INCLUDE_FILE && name != CLIENTS_FILE)
+        })
         .map(|SettingLine { name, value, .. }| (name, value))
         .collect()
+}
+
+/// The same for a file in a data directory, with paths into that directory made relative, so that a copy does not need it.
+pub(crate) fn portable_settings(main: &Path) -> BTreeMap<String, String> {
+    let prefix = format!("{}/", main.parent().unwrap_or(main).display());
+    let mut settings = settings_in(main);
+    for (name, value) in &mut settings {
+        if let Some(relative) = value
+            .strip_prefix(&prefix)
+            .filter(|_| !name.ends_with("_command"))
+        {
+            *value = relative.to_owned();
+        }
+    }
+    settings
 }
 
 /// The configuration below `folder` that names `data_dir`, and what it sets.

@@ -108,6 +108,16 @@ fn role(name: &str) -> String {
 /// `content` with `block` between our marks at its head, and the rest as it was, byte by byte: comments may be in any encoding.
 pub fn with_block(content: &[u8], block: &str) -> Vec<u8> {
     let mut text = format!("{BEGIN}\n{block}{END}\n").into_bytes();
+    text.extend(without_block(content));
+    if !text.ends_with(b"\n") {
+        text.push(b'\n');
+    }
+    text
+}
+
+/// The operator's part of a file.
+pub fn without_block(content: &[u8]) -> Vec<u8> {
+    let mut text = Vec::new();
     let mut inside = false;
     for line in content.split_inclusive(|byte| *byte == b'\n') {
         match line.trim_ascii_end() {
@@ -116,9 +126,6 @@ pub fn with_block(content: &[u8], block: &str) -> Vec<u8> {
             _ if inside => {}
             _ => text.extend_from_slice(line),
         }
-    }
-    if !text.ends_with(b"\n") {
-        text.push(b'\n');
     }
     text
 }

@@ -44,6 +44,11 @@ impl Instance {
                 .arg(format!("--locale={locale}"))
                 .arg("--auth-local=peer")
                 .arg("--auth-host=scram-sha-256");
+            let like_the_old = self
+                .old_server()
+                .map(|old| old.initdb.as_slice())
+                .unwrap_or_default();
+            let program = like_the_old.iter().fold(program, Program::arg);
             match self.run(program, |_| false).await {
                 Ok(_) => {
                     // So that its control file has the operator's limits instead of the defaults.

@@ -4,3 +4,4 @@ pub(crate) mod converted_tablespaces;
 pub(crate) mod copy_at;
 pub(crate) mod extensions;
 pub(crate) mod pg_upgrade;
+pub(crate) mod predecessor;

@@ -138,7 +138,10 @@ impl Instance {
     }
 
     /// Options of `initdb` by which a database cluster is like this one: `pg_upgrade` refuses others.
-    async fn like_this_server(&self, major: u32) -> Result<Vec<String>, PgError> {
+    ///
+    /// # Errors
+    /// When the server does not answer.
+    pub async fn like_this_server(&self, major: u32) -> Result<Vec<String>, PgError> {
         let session = self.session(&[], WITHIN).await?;
         // The name of the last column differs from version to version.
         let sql = "SELECT pg_encoding_to_char(encoding), datcollate, datctype, to_jsonb(d) ->> 'datlocprovider', \

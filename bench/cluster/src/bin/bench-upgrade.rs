@@ -33,6 +33,9 @@ struct Args {
     /// Rows in the table that is copied besides.
     #[arg(long, default_value_t = 300_000)]
     rows: u64,
+    /// Additional sequences, of which every second one has been used.
+    #[arg(long, default_value_t = 0)]
+    sequences: u32,
     /// Where the figures go.
     #[arg(long, default_value = "bench/results/upgrade.json")]
     results: PathBuf,
@@ -89,6 +92,12 @@ async fn measure(args: &Args) -> Result<()> {
     Writer::prepare(first).await?;
     sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     sql::query(first, &content(args.rows)).await?;
+    let sequences = format!(
+        "DO $$ BEGIN FOR n IN 1..{} LOOP EXECUTE 'CREATE SEQUENCE s' || n; \
+         IF n % 2 = 0 THEN PERFORM nextval('s' || n); END IF; IF n % 500 = 0 THEN COMMIT; END IF; END LOOP; END $$",
+        args.sequences
+    );
+    sql::query(first, &sequences).await?;
     let bin_dir = new.display().to_string();
     let version = to.to_string();
     cluster
@@ -130,7 +139,7 @@ async fn measure(args: &Args) -> Result<()> {
     };
     let target = match &front {
         Some(front) => Target::One(front.pooler.address),
-        None => Target::AcrossUpgrade(all.clone()),
+        None => Target::Hosts(olds.clone()),
     };
     let writer = Writer::start(target, options);
     writer.wait_for_acks(100, DEADLINE).await?;
@@ -167,6 +176,7 @@ async fn measure(args: &Args) -> Result<()> {
         "clients": args.clients,
         "pooled": args.pooled,
         "rows": args.rows,
+        "sequences": args.sequences,
         "cutovers": args.cutovers,
         "pause_p50_ms": at_part(&pauses, 50),
         "pause_p99_ms": at_part(&pauses, 99),

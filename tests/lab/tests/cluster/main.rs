@@ -61,6 +61,7 @@ mod timelines;
 mod two_repositories;
 mod upgrade;
 mod upgrade_failovers;
+mod upgrade_gate;
 mod upgrade_pooled;
 mod upgrade_readers;
 mod upgrade_rig;

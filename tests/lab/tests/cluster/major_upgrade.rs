@@ -2,8 +2,8 @@
 
 use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{
-    before_an_upgrade, clients_know, led, logs, new_servers, start, status, two_versions, until_phase,
-    writable,
+    before_an_upgrade, clients_know, led, locally, logs, new_servers, start, status, two_versions,
+    until_phase, writable,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{History, Lab, Mono, binaries, sql, verify, wait_until};
@@ -312,10 +312,26 @@ async fn agent_dies_in_a_cutover(
         ensure!(serving.contains(&server), "{server} accepts writes");
         ensure!(phase == "switched" || sql::value(server, streams).await? == "t");
         let upgrade = &status(scene).await?["upgrade"];
+        // The cutover made the subscription asynchronous. It becomes synchronous again only if it has missed nothing.
+        if phase == "following" {
+            ensure!(subscription_is_synchronous(scene, server)?);
+        }
         ensure!(upgrade["phase"] == phase && upgrade["order"] == "", "{upgrade}");
         Ok(())
     });
     settled.await.with_context(|| logs(scene))
+}
+
+fn subscription_is_synchronous(scene: &Scene, old: SocketAddr) -> Result<bool> {
+    let mut nodes = scene.cluster.data_nodes();
+    let node = nodes.find(|node| node.pg_address().is_ok_and(|address| address == old));
+    let query = "SELECT subsynccommit FROM pg_subscription";
+    Ok(locally(
+        scene.cluster.lab(),
+        node.context("a node")?,
+        old.port() + 1,
+        query,
+    )? == "on")
 }
 
 /// How often a row was acknowledged by the other side than the one that was sent before it. What is sent to a side after clients have

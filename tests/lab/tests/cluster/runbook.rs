@@ -2,7 +2,8 @@
 
 use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{
-    clients_know, new_servers, two_versions, until_phase, wal_has_a_disk, wal_on_its_disk, writable,
+    clients_know, is_replaced, new_servers, two_versions, until_phase, wal_has_a_disk, wal_on_its_disk,
+    writable,
 };
 use anyhow::{Result, ensure};
 use lab::{Cluster, Lab, Mono, binaries, sql, verify, wait_until};
@@ -26,6 +27,19 @@ fn commands() -> impl Iterator<Item = &'static str> {
         .filter(|line| !line.is_empty())
 }
 
+/// The manual of release 0.2.0, from which users have written scripts.
+const RELEASED: [&str; 9] = [
+    "pgctl upgrade plan --to 18",
+    "pgctl upgrade start --to 18",
+    "pgctl --endpoint 10.0.0.1:7433 list",
+    "pgctl upgrade compare",
+    "pgctl upgrade cutover",
+    "pgctl upgrade rollback",
+    "pgctl upgrade finish",
+    "cp /var/lib/pgctl/18/node.toml /etc/pgctl/node.toml",
+    "systemctl restart pgctl-agent",
+];
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upgrade_comes_off_as_it_is_written() -> Result<()> {
     let usual = commands()
@@ -33,6 +47,25 @@ async fn an_upgrade_comes_off_as_it_is_written() -> Result<()> {
         .filter(|line| !line.contains(COPY_FILES));
     let lab = Lab::with_hosts()?;
     let mut scene = old_version(&lab, "typed").await?;
+    let first = scene.cluster.node(&scene.first).pg_address()?;
+    sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+
+    // The clients keep their libpq host list.
+    type_in(&mut scene, usual, "following").await?;
+    is_replaced(&scene).await?;
+    let wal = wal_on_its_disk(&scene.cluster)?;
+    ensure!(wal == [2, 2], "of the old version and of the new one: {wal:?}");
+    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
+    let last = writable(&scene.cluster.pg_addresses()).await?;
+    let verdict = verify(last, &scene.writer.stop().await).await?;
+    ensure!(verdict.is_clean(), "{verdict:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_released_runbook_ends_on_the_new_ports_and_keeps_the_old_ones() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let mut scene = old_version(&lab, "copied").await?;
     let olds = scene.cluster.pg_addresses();
     let news = new_servers(&olds);
     let all = [olds.clone(), news.clone()].concat();
@@ -40,7 +73,7 @@ async fn an_upgrade_comes_off_as_it_is_written() -> Result<()> {
     sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     clients_know(&mut scene, &all).await?;
 
-    type_in(&mut scene, usual, "following").await?;
+    type_in(&mut scene, RELEASED.into_iter(), "following").await?;
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
     let last = writable(&all).await?;
     ensure!(news.contains(&last), "clients are at {last}");
@@ -51,16 +84,7 @@ async fn an_upgrade_comes_off_as_it_is_written() -> Result<()> {
         Ok(())
     })
     .await?;
-    wait_until("the old version's servers have ended", RECOVERY, || async {
-        for server in &olds {
-            let answer = sql::query(*server, "SELECT version()").await;
-            ensure!(answer.is_err(), "{server} answers: {answer:?}");
-        }
-        Ok(())
-    })
-    .await?;
-    let wal = wal_on_its_disk(&scene.cluster)?;
-    ensure!(wal == [2, 2], "of the old version and of the new one: {wal:?}");
+    ensure!(writable(&olds).await? == last, "the old ports are not forwarded");
     let history = scene.writer.stop().await;
     let verdict = verify(last, &history).await?;
     ensure!(
@@ -139,7 +163,6 @@ async fn type_in(scene: &mut Scene, lines: impl Iterator<Item = &'static str>, r
                     "rollback" if words.contains(&"--accept-data-loss") => {}
                     "start" | "rollback" => until_phase(scene, ready).await?,
                     "cutover" => until_phase(scene, "switched").await?,
-                    "finish" => until_phase(scene, "finished").await?,
                     _ => {}
                 }
             }

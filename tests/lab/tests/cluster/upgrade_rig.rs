@@ -2,8 +2,11 @@
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, ClusterBuilder, History, Lab, Target, Writer, WriterOptions, binaries, sql, wait_until};
+use lab::{
+    Cluster, ClusterBuilder, History, Lab, Node, Target, Writer, WriterOptions, binaries, sql, wait_until,
+};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -113,18 +116,17 @@ pub fn new_servers(olds: &[SocketAddr]) -> Vec<SocketAddr> {
     olds.iter().map(further).collect()
 }
 
-/// The one server among these that takes writes of clients.
+/// The one server that takes writes of clients at these addresses, by its own address. A forwarded port leads to it too.
 pub async fn writable(servers: &[SocketAddr]) -> Result<SocketAddr> {
-    let mut found = Vec::new();
+    let mut found = BTreeSet::new();
     for server in servers {
-        if let Ok(rows) = sql::query(*server, "SELECT pg_is_in_recovery()").await
-            && rows.first().and_then(|row| row.first()?.as_deref()) == Some("f")
-        {
-            found.push(*server);
+        let own_port = "SELECT inet_server_port() WHERE NOT pg_is_in_recovery()";
+        if let Ok(port) = sql::value(*server, own_port).await {
+            found.insert(SocketAddr::new(server.ip(), port.parse()?));
         }
     }
     ensure!(found.len() == 1, "clients can write to {found:?}");
-    Ok(found[0])
+    found.pop_first().context("there is one")
 }
 
 /// What the agents said last, those of the new cluster too.
@@ -151,4 +153,37 @@ pub fn programs_with(folder: &Path, real: &Path, name: &str, then: &str) -> Resu
     std::fs::write(&place, script)?;
     std::fs::set_permissions(&place, std::fs::Permissions::from_mode(0o755))?;
     Ok(programs)
+}
+
+/// Runs SQL over the Unix socket, which a cluster that rejects clients still accepts.
+pub fn locally(lab: &Lab, node: &Node, port: u16, query: &str) -> Result<String> {
+    let postgres = node.config.postgres.as_ref().context("a data node")?;
+    let conninfo = format!("host={} port={port} user=postgres", postgres.socket_dir.display());
+    let output = node.host().output(
+        lab.servers_run_as(),
+        &postgres.bin_dir.join("psql"),
+        &["-AtX", "-d", &conninfo, "-c", query],
+    )?;
+    Ok(output.trim().to_owned())
+}
+
+/// Checks that the cluster has its original name and ports, and runs only the new version.
+pub async fn is_replaced(scene: &Scene) -> Result<()> {
+    let name = scene.cluster.nodes()[0].config.cluster.name.as_str();
+    let major = binaries::major_version(&two_versions()?.1);
+    let cluster: Value = serde_json::from_str(&scene.cluster.pgctl_ok(&["list", "-o", "json"]).await?)?;
+    ensure!(cluster["name"] == name, "{cluster}");
+    for server in scene.cluster.pg_addresses() {
+        let query =
+            "SELECT concat_ws(' ', inet_server_port(), current_setting('server_version_num')::int / 10000)";
+        let found = sql::value(server, query).await.with_context(|| logs(scene))?;
+        ensure!(found == format!("{} {major}", server.port()), "{server}: {found}");
+        for temporary in [1, 2].map(|offset| SocketAddr::new(server.ip(), server.port() + offset)) {
+            ensure!(
+                tokio::net::TcpStream::connect(temporary).await.is_err(),
+                "{temporary} is open"
+            );
+        }
+    }
+    Ok(())
 }

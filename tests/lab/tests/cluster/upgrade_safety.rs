@@ -1,7 +1,9 @@
 //! Clients move between versions only to a cluster that has every acknowledged row and the same database settings.
 
 use crate::scene::{RECOVERY, Scene, refused, until_value};
-use crate::upgrade_rig::{before_an_upgrade, new_servers, start, two_versions, until_phase, writable};
+use crate::upgrade_rig::{
+    before_an_upgrade, locally, new_servers, start, two_versions, until_phase, writable,
+};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Node, processes, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -11,18 +13,6 @@ use std::path::Path;
 const COUNT: &str = "SELECT count(*) FROM goods";
 const TABLES: &str = "CREATE TABLE goods (id serial PRIMARY KEY, t text, amount int); ALTER TABLE lab_writes REPLICA IDENTITY FULL";
 const INSERT: &str = "INSERT INTO goods (t) SELECT 'same' FROM generate_series(1, 100)";
-
-/// Runs SQL over the Unix socket, which a cluster that rejects clients still accepts.
-fn locally(lab: &Lab, node: &Node, port: u16, query: &str) -> Result<String> {
-    let postgres = node.config.postgres.as_ref().context("a data node")?;
-    let conninfo = format!("host={} port={port} user=postgres", postgres.socket_dir.display());
-    let output = node.host().output(
-        lab.servers_run_as(),
-        &postgres.bin_dir.join("psql"),
-        &["-AtX", "-d", &conninfo, "-c", query],
-    )?;
-    Ok(output.trim().to_owned())
-}
 
 async fn until_locally(lab: &Lab, node: &Node, port: u16, query: &str, expected: &str) -> Result<()> {
     wait_until(query, RECOVERY, || async {

@@ -30,6 +30,8 @@ pub enum UpgradeStep {
     Convert,
     /// With `pg_upgrade`: gives the converted data directory to the new cluster's agent.
     HandOver,
+    /// With `pg_upgrade`: completes the handover, backs up the new cluster, and finishes.
+    BackUpAndFinish,
 }
 
 /// The next step of `me`, whose server accepts writes in the epoch `writable`.
@@ -55,6 +57,7 @@ pub fn next_upgrade_step(
                 cutover: requested(UpgradeOrder::Cutover),
             }),
             Phase::Converting => Some(UpgradeStep::Convert),
+            Phase::Switched if requested(UpgradeOrder::Finish) => Some(UpgradeStep::BackUpAndFinish),
             Phase::Switched | Phase::Finished => Some(UpgradeStep::HandOver),
             Phase::Aborting => Some(UpgradeStep::Abort),
             Phase::Stopping | Phase::RollingBack => None,

@@ -16,7 +16,7 @@ pub(super) fn until_stopped(view: &CoordinatorView<'_>, holder: NodeId) -> Decis
     let reason = Reason::shut(
         ID,
         format!(
-            "primary \"{}\" is shutting down for pg_upgrade",
+            "primary \"{}\" is shutting down for a major upgrade",
             view.name(holder)
         ),
         "Wait for the last session to end or the lease to expire. To cancel without changes, run \
@@ -66,6 +66,10 @@ pub(super) fn decide(
         UpgradePhase::RollingBack => (
             "the servers of the new cluster are being stopped".to_owned(),
             "A majority of the agents must confirm the stop. Start any agents that are down.",
+        ),
+        UpgradePhase::Finished => (
+            format!("this cluster was replaced by a PostgreSQL {} cluster", upgrade.to),
+            "See \"pgctl upgrade status\" for the new cluster's agents.",
         ),
         _ => (
             format!("this cluster was replaced by a PostgreSQL {} cluster", upgrade.to),

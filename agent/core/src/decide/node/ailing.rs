@@ -22,7 +22,7 @@ use crate::vitals::{CRASH_LOOP, CRASH_WINDOW_MS, Vitals};
 use std::time::Duration;
 
 /// The checks whose failure is a health problem of the node.
-pub const AILMENTS: [&str; 10] = [
+pub const AILMENTS: [&str; 11] = [
     "server-works",
     "disk-takes-writes",
     "disk-has-room",
@@ -31,6 +31,7 @@ pub const AILMENTS: [&str; 10] = [
     "settings-take-effect",
     "poolers-respond",
     "virtual-ip-works",
+    "ports-are-forwarded",
     "passwords-applied",
     "commits-reach-another-site",
 ];

@@ -11,6 +11,7 @@ pub enum Effect {
     Poolers,
     VirtualIp,
     Passwords,
+    ForwardedPorts,
 }
 
 pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
@@ -37,6 +38,11 @@ fn reason(effect: Effect, error: &str) -> Reason {
             "virtual-ip-works",
             error,
             "Correct the [address] section of node.toml, and restart the agent.",
+        ),
+        Effect::ForwardedPorts => Reason::shut(
+            "ports-are-forwarded",
+            error,
+            "Give the agent CAP_NET_ADMIN and load the nft_nat module. Clients can use the new ports meanwhile.",
         ),
         Effect::Passwords => Reason::shut(
             "passwords-applied",

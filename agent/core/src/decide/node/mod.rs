@@ -466,7 +466,7 @@ impl NodeView<'_> {
 
     /// How to reach `holder`'s server, under the name that this node has in the newest epoch.
     fn upstream(&self, holder: NodeId) -> Option<Upstream> {
-        let (host, port) = self.state.members.get(&holder)?.server()?;
+        let (host, port) = self.state.replication_address(holder)?;
         let mut reports = self.peers.iter().chain(&self.holder);
         let told = reports.find_map(|report| {
             let pg = report.pg.as_ref().filter(|_| report.node == holder)?;

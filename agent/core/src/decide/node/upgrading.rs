@@ -16,7 +16,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         )
     };
     if view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch {
-        let why = "the cluster is stopped for pg_upgrade";
+        let why = "the cluster is stopped for a major upgrade";
         return Some(restoring::end_the_epoch(view, why, wait));
     }
     if phase == UpgradePhase::Stopping {

@@ -282,6 +282,7 @@ fn begin_upgrade(world: &mut World, transfer: Option<Transfer>) -> Option<Comman
         password: "upgrade".into(),
         transfer,
         copies_files: false,
+        options: Default::default(),
     };
     upgrade(world, act)
 }

@@ -1,0 +1,136 @@
+//! The parts of a major upgrade that need feature level 3: its options, its health, and the ports that lead to each cluster.
+
+use super::apply::{Outcome, conflict};
+use super::{Applied, ClusterState, Inheritance, Upgrade, UpgradePhase};
+use crate::ids::{NodeId, RequestId};
+use crate::time::WallTime;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The feature level from which every agent understands this module and [`super::Predecessor`].
+pub const UPGRADE_GATE_LEVEL: u64 = 3;
+
+/// The name with which an operator accepts finishing an upgrade without a backup.
+pub const NO_BACKUP: &str = "backup";
+
+/// Fixed when the upgrade starts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeOptions {
+    /// The new cluster has the old one's name, and takes its ports when the upgrade is finished.
+    pub replaces: bool,
+    /// `finish` waits for a verified backup of the new cluster.
+    pub backs_up: bool,
+    /// The least values of the new servers' parameters.
+    pub parameters: BTreeMap<String, u64>,
+    /// The `initdb` options that reproduce the old cluster's locale and WAL segment size.
+    pub initdb: Vec<String>,
+}
+
+impl UpgradeOptions {
+    /// Whether an earlier release, or a cluster with outdated agents, started the upgrade.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == UpgradeOptions::default()
+    }
+}
+
+/// The state of replication between the two clusters.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeHealth {
+    /// The WAL that the subscriber has not confirmed, rounded down to a mebibyte.
+    pub lag_bytes: Option<u64>,
+    /// The error that stops replication, with its table if the server log names one.
+    pub error: Option<String>,
+    /// `None` while the old cluster has the clients.
+    pub can_roll_back: Option<bool>,
+}
+
+/// A change that leaves the phase as it is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UpgradeUpdate {
+    /// The differences that the operator accepts for the next cutover, rollback or finish.
+    Accept(BTreeSet<String>),
+    Health(UpgradeHealth),
+    /// Whether the old ports will lead to the new cluster after the next cutover.
+    ForwardPorts(bool),
+    /// Before a rollback: the new cluster's state as inherited, and as it is now.
+    Adopt(Box<Inheritance>, Box<Inheritance>),
+}
+
+impl Upgrade {
+    /// Whether the operator has accepted the difference `name`. A trailing `*` matches any rest.
+    #[must_use]
+    pub fn accepts(&self, name: &str) -> bool {
+        self.accepted
+            .iter()
+            .any(|pattern| match pattern.strip_suffix('*') {
+                Some(prefix) => name.starts_with(prefix),
+                None => name == pattern,
+            })
+    }
+
+    /// `None` when nothing is replicated.
+    #[must_use]
+    pub fn current_health(&self) -> Option<&UpgradeHealth> {
+        let ended = matches!(self.phase, UpgradePhase::Finished | UpgradePhase::Aborting);
+        self.health.as_ref().filter(|_| !ended)
+    }
+
+    /// The port that reaches an old server even while its own port leads to the new one. See `docs/safety.md`.
+    #[must_use]
+    pub fn bypass_port(&self, old_port: u16) -> Option<u16> {
+        old_port.checked_add(self.port_offset.checked_mul(2)?)
+    }
+
+    /// The port at which agents and standbys reach an old server now.
+    #[must_use]
+    pub fn internal_port(&self, old_port: u16) -> Option<u16> {
+        use UpgradePhase::{Finishing, RollingBack, Switched};
+        let forwarded = matches!(
+            self.phase,
+            Switched | RollingBack | Finishing | UpgradePhase::Finished
+        );
+        match self.forwards_ports && forwarded && self.transfer.is_none() {
+            true => self.bypass_port(old_port),
+            false => Some(old_port),
+        }
+    }
+}
+
+impl ClusterState {
+    /// Where the other members reach the server of `node`.
+    #[must_use]
+    pub fn replication_address(&self, node: NodeId) -> Option<(&str, u16)> {
+        let (host, port) = self.members.get(&node)?.server()?;
+        match &self.upgrade {
+            Some(upgrade) => Some((host, upgrade.internal_port(port)?)),
+            None => Some((host, port)),
+        }
+    }
+
+    pub(super) fn update_upgrade(&mut self, id: &RequestId, update: &UpgradeUpdate, at: WallTime) -> Outcome {
+        if self.level < UPGRADE_GATE_LEVEL {
+            let message = "some agents are too old for this; upgrade the agents listed by \"pgctl status\"";
+            return Err(conflict("not-understood-by-all", message));
+        }
+        let upgrade = self.upgrade_of(id)?;
+        match update {
+            UpgradeUpdate::Accept(names) => upgrade.accepted.clone_from(names),
+            UpgradeUpdate::Health(health) => upgrade.health = Some(health.clone()),
+            UpgradeUpdate::ForwardPorts(forwards) => {
+                if !matches!(upgrade.phase, UpgradePhase::Following | UpgradePhase::Ready) {
+                    return Err(super::upgrade::not_now("before a cutover", upgrade.phase));
+                }
+                upgrade.forwards_ports = *forwards;
+            }
+            UpgradeUpdate::Adopt(before, after) => {
+                self.merge(before, after, at)?;
+            }
+        }
+        self.upgrade_of(id)?.updates += 1;
+        Ok(Applied::Done)
+    }
+}

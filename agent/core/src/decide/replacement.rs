@@ -1,0 +1,57 @@
+//! The order in which the nodes of a finished upgrade move to the old cluster's ports. Each move restarts an agent and a server.
+
+/// A member of the new cluster, as that cluster reports it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Candidate {
+    pub name: String,
+    pub is_primary: bool,
+    /// It already uses the old ports.
+    pub has_moved: bool,
+    /// Its agent reports, and its server, if it has one, serves or streams.
+    pub is_healthy: bool,
+}
+
+/// The node for which `me` must wait; `None` if it may move. One node moves at a time, the primary last, and only while all
+/// others are healthy: a move must never cost the majority.
+#[must_use]
+pub fn waits_for<'a>(members: &'a [Candidate], me: &str) -> Option<&'a str> {
+    let unhealthy = members
+        .iter()
+        .find(|member| member.name != me && !member.is_healthy);
+    let waiting = members.iter().filter(|member| !member.has_moved);
+    let first = waiting.min_by_key(|member| (member.is_primary, &member.name));
+    let other = unhealthy.or(first.filter(|first| first.name != me));
+    other.map(|member| member.name.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn at_most_one_node_moves_and_never_while_another_is_unhealthy() {
+        // Every combination of primary, moved nodes and healthy nodes.
+        for bits in 0..3 * 64 {
+            let member = |at: usize| Candidate {
+                name: format!("n{at}"),
+                is_primary: bits / 64 == at,
+                has_moved: bits & (1 << at) != 0,
+                is_healthy: bits & (8 << at) != 0,
+            };
+            let members: Vec<Candidate> = (0..3).map(member).collect();
+            let waiting = members.iter().filter(|member| !member.has_moved);
+            let active: Vec<_> = waiting
+                .clone()
+                .filter(|member| waits_for(&members, &member.name).is_none())
+                .collect();
+            assert!(active.len() <= 1, "{members:?}");
+            if members.iter().all(|member| member.is_healthy) {
+                assert_eq!(active.len(), waiting.clone().count().min(1), "{members:?}");
+            }
+            for mover in active {
+                assert!(members.iter().all(|other| other == mover || other.is_healthy));
+                assert!(!mover.is_primary || waiting.clone().count() == 1);
+            }
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! The new cluster of a major upgrade takes over what operators decide for the old one, and the other way round in a rollback.
+
+use crate::fixtures::{N2, N3, request, serving};
+use agent_core::cluster::{
+    AccessChange, ClusterState, Command, FEATURE_LEVEL, Predecessor, StonithMode, SyncMode, UpgradeAct,
+    UpgradeOptions, UpgradeOrder, UpgradePhase, UpgradeUpdate,
+};
+use agent_core::time::WallTime;
+
+const AT: WallTime = WallTime(5);
+
+fn apply(state: &mut ClusterState, command: &Command) {
+    state.requests.clear();
+    state.apply(command).expect("accepted");
+}
+
+fn act(state: &mut ClusterState, act: UpgradeAct) {
+    let command = Command::Upgrade {
+        request: Some(request("u")),
+        act: Box::new(act),
+        at: AT,
+    };
+    apply(state, &command);
+}
+
+fn reach(state: &mut ClusterState, order: Option<UpgradeOrder>, phases: &[UpgradePhase]) {
+    if let Some(order) = order {
+        act(state, UpgradeAct::Order { order });
+    }
+    for phase in phases {
+        let step = UpgradeAct::Reach {
+            id: request("u"),
+            epoch: state.epoch,
+            turn: state.clients.turn,
+            phase: *phase,
+        };
+        act(state, step);
+    }
+}
+
+fn update(state: &mut ClusterState, update: UpgradeUpdate) {
+    let id = request("u");
+    act(state, UpgradeAct::Update { id, update });
+}
+
+fn cut_over(old: &mut ClusterState) {
+    reach(
+        old,
+        Some(UpgradeOrder::Cutover),
+        &[UpgradePhase::CuttingOver, UpgradePhase::Switched],
+    );
+}
+
+/// The old cluster in phase `following`, and the new one.
+fn clusters() -> (ClusterState, ClusterState) {
+    let mut new = serving(SyncMode::Quorum);
+    new.level = FEATURE_LEVEL;
+    let mut old = new.clone();
+    let begin = UpgradeAct::Begin {
+        to: 18,
+        bin_dir: None,
+        port_offset: 1,
+        password: "x".into(),
+        transfer: None,
+        copies_files: false,
+        options: UpgradeOptions {
+            replaces: true,
+            ..UpgradeOptions::default()
+        },
+    };
+    act(&mut old, begin);
+    reach(&mut old, None, &[UpgradePhase::Copying, UpgradePhase::Following]);
+    (old, new)
+}
+
+fn set(state: &mut ClusterState, key: &str, value: &str) {
+    let mut settings = Box::new(state.settings.clone());
+    settings.assign(key, value).expect("valid");
+    let command = Command::ChangeSettings {
+        request: request("set"),
+        settings,
+        at: AT,
+        by: String::new(),
+    };
+    apply(state, &command);
+}
+
+fn revoke(state: &mut ClusterState, name: &str) {
+    let command = Command::ChangeAccess {
+        request: request("revoke"),
+        name: name.to_owned(),
+        change: AccessChange::Revoked,
+        at: AT,
+    };
+    apply(state, &command);
+}
+
+fn message(old: &ClusterState) -> Predecessor {
+    old.as_predecessor().expect("an upgrade")
+}
+
+fn inherit(new: &mut ClusterState, from: Predecessor) {
+    let from = Box::new(from);
+    apply(new, &Command::Inherit { from, at: AT });
+}
+
+#[test]
+fn changes_arrive_in_order_and_leave_the_new_clusters_own_alone() {
+    let (mut old, mut new) = clusters();
+    set(&mut old, "postgres.work_mem", "7MB");
+    set(&mut old, "postgres.archive_command", "cp %p /archive");
+    old.tags
+        .insert(N2, [("delay".to_owned(), "1h".to_owned())].into());
+    old.maintenance.insert(N3);
+    let earlier = message(&old);
+    inherit(&mut new, earlier.clone());
+    assert_eq!((&new.tags, &new.maintenance), (&old.tags, &old.maintenance));
+
+    set(&mut new, "postgres.work_mem", "9MB");
+    set(&mut old, "dump_keep", "3");
+    revoke(&mut old, "ann");
+    old.tags.clear();
+    inherit(&mut new, message(&old));
+    inherit(&mut new, earlier);
+    let parameters: Vec<_> = new.settings.postgres.parameters.values().collect();
+    assert_eq!((parameters, new.settings.dump_keep), (vec![&"9MB".to_owned()], 3));
+    assert!(new.tags.is_empty() && new.accesses.revoked.contains_key("ann"));
+}
+
+#[test]
+fn only_the_cluster_with_the_clients_inherits_stonith() {
+    let (mut old, mut new) = clusters();
+    set(&mut old, "stonith", "required");
+    inherit(&mut new, message(&old));
+    assert_eq!(new.settings.stonith, StonithMode::None);
+    cut_over(&mut old);
+    inherit(&mut new, message(&old));
+    assert_eq!(new.settings.stonith, old.settings.stonith);
+    reach(
+        &mut old,
+        Some(UpgradeOrder::Rollback),
+        &[UpgradePhase::RollingBack, UpgradePhase::Following],
+    );
+    inherit(&mut new, message(&old));
+    assert_eq!(new.settings.stonith, StonithMode::None);
+}
+
+#[test]
+fn a_rollback_keeps_what_was_changed_on_the_new_cluster() {
+    let (mut old, mut new) = clusters();
+    revoke(&mut old, "ann");
+    cut_over(&mut old);
+    inherit(&mut new, message(&old));
+    revoke(&mut new, "bob");
+    set(&mut new, "dump_keep", "3");
+    let inherited = Box::new(message(&old).inheritance);
+    update(
+        &mut old,
+        UpgradeUpdate::Adopt(inherited, Box::new(new.inheritance(true))),
+    );
+    assert_eq!((old.settings.dump_keep, old.accesses.revoked.len()), (3, 2));
+}
+
+#[test]
+fn old_standbys_bypass_forwarded_ports_and_stop_when_they_are_replaced() {
+    let (mut old, _) = clusters();
+    let port = |state: &ClusterState| state.replication_address(N2).expect("a data node").1;
+    let own = port(&old);
+    update(&mut old, UpgradeUpdate::ForwardPorts(true));
+    assert_eq!(port(&old), own);
+    cut_over(&mut old);
+    assert_eq!((port(&old), old.stands_still()), (own + 2, None));
+    reach(
+        &mut old,
+        Some(UpgradeOrder::Finish),
+        &[UpgradePhase::Finishing, UpgradePhase::Finished],
+    );
+    assert_eq!(old.stands_still(), Some(UpgradePhase::Finished));
+}
+
+#[test]
+fn an_upgrade_that_a_release_has_started_keeps_the_new_clusters_settings() {
+    let (mut old, mut new) = clusters();
+    old.upgrade.as_mut().expect("an upgrade").options = UpgradeOptions::default();
+    set(&mut new, "dump_keep", "3");
+    revoke(&mut old, "ann");
+    inherit(&mut new, message(&old));
+    set(&mut old, "dump_jobs", "4");
+    inherit(&mut new, message(&old));
+    assert_eq!((new.settings.dump_keep, new.settings.dump_jobs), (3, 4));
+    assert!(new.accesses.revoked.contains_key("ann"));
+}

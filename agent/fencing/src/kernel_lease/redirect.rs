@@ -1,0 +1,112 @@
+//! Redirects new TCP connections from one local port to another, for major upgrades. The client's address is preserved, and
+//! the rules outlive the agent. The kernel lease sees the packets after the translation, so it guards them as usual.
+//!
+//! ```text
+//! chain prerouting { type nat hook prerouting priority dstnat; ip daddr 10.0.0.1 tcp dport 5432 tcp flags syn dnat to :5433 }
+//! chain output     { type nat hook output priority dstnat;     ...the same... }
+//! ```
+
+use super::expression::{Expressions, Port};
+use super::message::Messages;
+use super::netfilter::{self as nf, message};
+use super::place::digest_of;
+use super::socket::Netlink;
+use nix::errno::Errno;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// Connections to `from` arrive at port `to` of the same address. An unspecified address means every local one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Redirect {
+    pub from: SocketAddr,
+    pub to: u16,
+}
+
+/// The redirects of one agent.
+#[derive(Debug, Clone)]
+pub struct Redirects {
+    table: String,
+}
+
+impl Redirects {
+    /// The table of the agent that keeps its state in `state_dir`.
+    #[must_use]
+    pub fn of(state_dir: &Path) -> Redirects {
+        Redirects {
+            table: format!("pgctl_forward_{}", digest_of(state_dir)),
+        }
+    }
+
+    /// Whether the table exists. Reloading a firewall can remove it.
+    #[must_use]
+    pub fn exist(&self) -> bool {
+        let mut messages = Messages::new();
+        messages.question(message::GETTABLE, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
+        Netlink::open().is_ok_and(|mut netlink| netlink.ask(&messages, |_| {}).is_ok())
+    }
+
+    /// Replaces all redirects atomically. Established connections keep their destination, unless none is left.
+    ///
+    /// # Errors
+    /// The kernel's, such as `EPERM` without `CAP_NET_ADMIN`.
+    pub fn set(&self, redirects: &[Redirect]) -> Result<(), Errno> {
+        if redirects.is_empty() && !self.exist() {
+            return Ok(());
+        }
+        let table = |m: &mut Messages, kind, flags| {
+            m.change(kind, flags, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
+        };
+        let mut messages = Messages::new();
+        messages.batch(|m| {
+            table(m, message::NEWTABLE, libc::NLM_F_CREATE);
+            if redirects.is_empty() {
+                return table(m, message::DELTABLE, 0);
+            }
+            for (chain, hook) in [
+                ("prerouting", libc::NF_INET_PRE_ROUTING),
+                ("output", libc::NF_INET_LOCAL_OUT),
+            ] {
+                self.chain(m, chain, hook);
+                // Without a handle: every rule of the chain.
+                m.change(message::DELRULE, 0, |m| self.name_chain(m, chain));
+                for redirect in redirects {
+                    self.rule(m, chain, *redirect);
+                }
+            }
+        });
+        Netlink::open()?.ask(&messages, |_| {})
+    }
+
+    fn name_chain(&self, m: &mut Messages, chain: &str) {
+        m.text(nf::NFTA_RULE_TABLE, &self.table);
+        m.text(nf::NFTA_RULE_CHAIN, chain);
+    }
+
+    fn chain(&self, m: &mut Messages, name: &str, hook: i32) {
+        m.change(message::NEWCHAIN, libc::NLM_F_CREATE, |m| {
+            m.text(nf::NFTA_CHAIN_TABLE, &self.table);
+            m.text(nf::NFTA_CHAIN_NAME, name);
+            m.nest(nf::NFTA_CHAIN_HOOK, |m| {
+                m.number(nf::NFTA_HOOK_HOOKNUM, hook as u32);
+                m.number(nf::NFTA_HOOK_PRIORITY, libc::NF_IP_PRI_NAT_DST as u32);
+            });
+            m.text(nf::NFTA_CHAIN_TYPE, "nat");
+        });
+    }
+
+    fn rule(&self, m: &mut Messages, chain: &str, redirect: Redirect) {
+        m.change(message::NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, |m| {
+            self.name_chain(m, chain);
+            m.nest(nf::NFTA_RULE_EXPRESSIONS, |m| {
+                let mut rule = Expressions(m);
+                rule.port_is(Port::Destination, redirect.from.port());
+                match redirect.from.ip() {
+                    address if address.is_unspecified() => rule.is_for_this_host(),
+                    address => rule.own_address_is(Port::Destination, address),
+                };
+                // Connection tracking takes the first packet that it sees of an older connection for a new one.
+                rule.opens_connection().translate_port(redirect.to);
+            });
+        });
+    }
+}

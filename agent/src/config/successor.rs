@@ -1,0 +1,133 @@
+//! After `pgctl upgrade start --replace` has finished, a file in the old state directory names the directories of the new
+//! version. They override `node.toml`, which the agent cannot write and which configuration management may restore.
+
+use super::{ConfigError, Loaded};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// `pgctl` reads it too.
+pub const FILE: &str = "successor.toml";
+
+/// The content of [`FILE`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Successor {
+    pub state_dir: PathBuf,
+    /// `None` on a witness, like `bin_dir`.
+    pub data_dir: Option<PathBuf>,
+    pub bin_dir: Option<PathBuf>,
+}
+
+impl Successor {
+    /// From this moment on, an agent that starts on this node belongs to the new cluster.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn write(&self, old_state_dir: &Path) -> io::Result<()> {
+        let text = toml::to_string(self).map_err(io::Error::other)?;
+        agent_ports::durable::replace(&old_state_dir.join(FILE), text.as_bytes())
+    }
+
+    fn read(path: &Path, state_dir: &Path) -> io::Result<Option<Successor>> {
+        let text = match limits::read_to_string(path) {
+            Ok(text) => text,
+            // An account that cannot enter the state directory can check the file, but cannot run an agent.
+            Err(_) if !path.exists() => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let successor: Successor =
+            toml::from_str(&text).map_err(|error| io::Error::other(error.message().to_owned()))?;
+        match successor.state_dir.parent() == Some(state_dir) {
+            true => Ok(Some(successor)),
+            false => Err(io::Error::other(
+                "\"state_dir\" must be a subdirectory of this directory",
+            )),
+        }
+    }
+}
+
+/// Parses a configuration, and follows the successors of its state directory.
+pub(super) fn parse(
+    file: &str,
+    text: &str,
+    mut environment: BTreeMap<String, String>,
+) -> Result<Loaded, ConfigError> {
+    let mut loaded = super::parse(file, text, environment.clone())?;
+    loop {
+        let old = loaded.config.node.state_dir.clone();
+        let path = old.join(FILE);
+        let origin = path.display().to_string();
+        let successor = Successor::read(&path, &old).map_err(|error| ConfigError::Unreadable {
+            file: origin.clone(),
+            error,
+        })?;
+        let Some(successor) = successor else {
+            return Ok(loaded);
+        };
+        let overrides = [
+            ("node.state_dir", Some(successor.state_dir)),
+            ("postgres.data_dir", successor.data_dir),
+            ("postgres.bin_dir", successor.bin_dir),
+        ];
+        let overrides: Vec<_> = overrides
+            .into_iter()
+            .filter_map(|(key, path)| Some((key, path?)))
+            .collect();
+        for (key, path) in &overrides {
+            let variable = format!("PGCTL_{}", key.to_uppercase().replace('.', "__"));
+            environment.insert(variable, path.display().to_string());
+        }
+        loaded = super::parse(file, text, environment.clone())?;
+        let origins = overrides
+            .iter()
+            .map(|(key, _)| ((*key).to_owned(), origin.clone()));
+        loaded.origins.extend(origins);
+        loaded.replaced = Some(old);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_successor_overrides_the_directories_and_nothing_else() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (first, second, third) = ["", "17", "17/18"].map(|name| directory.path().join(name)).into();
+        std::fs::create_dir_all(&third).expect("writable");
+        let text = format!(
+            "[node]\nname = \"n1\"\nstate_dir = {:?}\n[cluster]\nname = \"main\"\n\
+             members = [{{ name = \"n1\", peer = \"10.0.0.1:7432\" }}]\n[peer]\nlisten = \"10.0.0.1:7432\"\n\
+             [postgres]\ndata_dir = \"/srv/main\"\nlisten = \"10.0.0.1:5432\"\n",
+            directory.path()
+        );
+        let successor = |state_dir: &Path, data_dir: &str| Successor {
+            state_dir: state_dir.to_owned(),
+            data_dir: Some(data_dir.into()),
+            bin_dir: None,
+        };
+        successor(&second, "/srv/main-17")
+            .write(&first)
+            .expect("writable");
+        successor(&third, "/srv/main-18")
+            .write(&second)
+            .expect("writable");
+        let loaded = parse("node.toml", &text, BTreeMap::new()).expect("valid");
+        assert_eq!(
+            (&loaded.config.node.state_dir, &loaded.replaced),
+            (&third, &Some(second))
+        );
+        let postgres = loaded.config.postgres.expect("a server");
+        assert_eq!(
+            (postgres.data_dir.to_str(), postgres.listen.port()),
+            (Some("/srv/main-18"), 5432)
+        );
+
+        // Ignoring a damaged file would start the old version.
+        for damaged in ["state_dir = ", &format!("state_dir = {third:?}")] {
+            std::fs::write(third.join(FILE), damaged).expect("writable");
+            assert!(parse("node.toml", &text, BTreeMap::new()).is_err(), "{damaged}");
+        }
+    }
+}

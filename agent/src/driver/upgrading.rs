@@ -1,0 +1,69 @@
+//! What a node does for a major upgrade beyond its own cluster's decisions.
+
+use super::node::{Node, server_conf};
+use crate::neighbours::Moment;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const IMPORT_EVERY: Duration = Duration::from_secs(1);
+const ADMIT_WITHIN: Duration = Duration::from_secs(5);
+
+/// Runs the hooks when clients leave or reach this primary without a change of its role.
+pub async fn run_hooks_when_clients_move(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
+    let (Some(server), Some(hooks)) = (&node.server, node.hooks.get()) else {
+        return drop(stop.wait_for(|stop| *stop).await);
+    };
+    let mut states = node.consensus.watch();
+    let mut admitted = states.borrow_and_update().clients.refused.is_none();
+    loop {
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() { return },
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+        let admits = states.borrow_and_update().clients.refused.is_none();
+        let has_changed = std::mem::replace(&mut admitted, admits) != admits;
+        let Some(epoch) = node.writable().filter(|_| has_changed) else {
+            continue;
+        };
+        if !admits {
+            hooks.tell(Moment::Demotion, epoch).await;
+            continue;
+        }
+        let in_effect = async {
+            while server.instance.lets_clients_in() != Some(true) {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        drop(tokio::time::timeout(ADMIT_WITHIN, in_effect).await);
+        if node.serves() {
+            hooks.tell(Moment::Promotion, epoch).await;
+        }
+    }
+}
+
+/// On the new cluster: applies the changes that an operator makes to the old server's configuration files.
+pub async fn follow_old_configuration(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(IMPORT_EVERY) => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+        let Some(server) = &node.server else { continue };
+        if !matches!(server.instance.has_configuration_to_import().await, Ok(true)) {
+            continue;
+        }
+        // Any other action on the server writes its configuration too.
+        let Ok(hands) = server.hands.try_lock() else {
+            continue;
+        };
+        if let Some(conf) = hands
+            .conf
+            .as_ref()
+            .filter(|_| server.instance.postmaster().borrow().is_some())
+            && let Err(error) = server.instance.reconfigure(&server_conf(conf)).await
+        {
+            tracing::warn!(%error, "could not apply the old server's configuration");
+        }
+    }
+}

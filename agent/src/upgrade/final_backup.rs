@@ -1,0 +1,107 @@
+//! Backs up the new cluster and verifies the backup, before `finish` makes a rollback impossible.
+
+use super::executor::Job;
+use super::primary::{connect, new_cluster};
+use agent_core::cluster::{NO_BACKUP, UpgradeOrder};
+use proto::archive::CreateBackupRequest;
+use proto::archive::archive_client::ArchiveClient;
+use repository::{Line, Repository, RepositoryConfig, readable_backups, verify};
+
+impl Job<'_> {
+    /// Whether the upgrade may be finished. Otherwise the request was dropped with a reason, or replaced by another one.
+    pub(super) async fn back_up_before_finish(&self) -> bool {
+        if !self.upgrade.options.backs_up || self.upgrade.accepts(NO_BACKUP) {
+            return true;
+        }
+        let mut states = self.room.consensus.watch();
+        let superseded = states.wait_for(|state| {
+            let upgrade = state.upgrade.as_ref();
+            upgrade.is_none_or(|it| it.order != Some(UpgradeOrder::Finish) || it.accepts(NO_BACKUP))
+        });
+        let why = tokio::select! {
+            result = self.back_up() => match result {
+                Ok(()) => return true,
+                Err(why) => why,
+            },
+            () = async { drop(superseded.await) } => return false,
+        };
+        let text = format!(
+            "could not back up the new cluster: {why}; to finish without a backup, add --accept {NO_BACKUP}"
+        );
+        self.note(&text, true, None).await;
+        false
+    }
+
+    async fn back_up(&self) -> Result<(), String> {
+        let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
+        let primary = cluster.members.iter().find(|member| member.holder);
+        let primary = primary.ok_or("the new cluster has no primary")?;
+        let repositories = self.room.file.config.repositories.clone();
+        let line = Line::of_parts(&cluster.name, &cluster.system_id);
+        // The same ID after a restart of this agent, so that the backup is not repeated.
+        let id = format!("upgrade-{}", self.upgrade.phase_since.0);
+        if is_intact(repositories.clone(), line.clone(), id.clone())
+            .await
+            .is_ok()
+        {
+            return Ok(());
+        }
+        self.note("taking a backup of the new cluster", false, None).await;
+        let request = CreateBackupRequest {
+            id: id.clone(),
+            ..CreateBackupRequest::default()
+        };
+        let mut client = ArchiveClient::new(connect(self.room, &primary.peer).await?);
+        let failed = |status: tonic::Status| status.message().to_owned();
+        let mut stream = client.create_backup(request).await.map_err(failed)?.into_inner();
+        while let Some(progress) = stream.message().await.map_err(failed)? {
+            if progress.outcome.is_some_and(|outcome| !outcome.succeeded) {
+                return Err(progress.message);
+            }
+        }
+        self.note("verifying the backup of the new cluster", false, None)
+            .await;
+        is_intact(repositories, line, id).await
+    }
+}
+
+/// Reads the backup and its WAL from every repository, on a thread that the lease does not depend on.
+async fn is_intact(repositories: Vec<RepositoryConfig>, line: Line, id: String) -> Result<(), String> {
+    let work = async move {
+        for config in &repositories {
+            let failed = |error: repository::Error| error.to_string();
+            let repository = Repository::open(config).await.map_err(failed)?;
+            let (backups, _) = readable_backups(&repository, &line).await.map_err(failed)?;
+            let backup = backups.iter().find(|backup| backup.id.ends_with(&id));
+            let backup =
+                backup.ok_or_else(|| format!("the backup is missing in repository \"{}\"", config.name))?;
+            let verified = verify(&repository, &line, None, Some(&backup.id), |_, _| {}).await;
+            if let Some(finding) = verified.map_err(failed)?.findings.first() {
+                return Err(format!(
+                    "\"{}\" failed verification: {}",
+                    finding.key, finding.why
+                ));
+            }
+        }
+        Ok(())
+    };
+    let (mut sender, receiver) = tokio::sync::oneshot::channel();
+    let thread = std::thread::Builder::new()
+        .name("upgrade-verify".to_owned())
+        .spawn(move || {
+            let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => runtime.block_on(async {
+                    tokio::select! {
+                        result = work => result,
+                        () = sender.closed() => Ok(()),
+                    }
+                }),
+                Err(error) => Err(error.to_string()),
+            };
+            drop(sender.send(result));
+        });
+    thread.map_err(|error| error.to_string())?;
+    receiver
+        .await
+        .map_err(|_| "the verification was interrupted".to_owned())?
+}

@@ -1,0 +1,297 @@
+//! Keeps the old PostgreSQL and HTTP ports working after a cutover, by redirecting them to the new cluster on each node.
+//!
+//! The old agent derives the redirects from the state that decides which cluster serves. A new agent that outlives it keeps
+//! them. The old servers still need each other, so a third port bypasses the redirect. See `docs/safety.md`, "Port forwarding".
+
+use super::executor::Job;
+use super::gate::Difference;
+use super::link::{NAME, subscription};
+use super::node_file::NodeFile;
+use super::primary::{Primary, asked, pairs};
+use super::schema::Database;
+use agent_core::cluster::{ClusterState, UPGRADE_GATE_LEVEL, Upgrade, UpgradePhase, UpgradeUpdate};
+use agent_fencing::kernel_lease::{Redirect, Redirects};
+use agent_ports::Consensus;
+use agent_postgres::{UPGRADE_SLOTS, sql_literal};
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How often a table that a firewall reload has removed is restored.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CONNECT: Duration = Duration::from_secs(2);
+
+/// What a node's agent listens on.
+struct Ports<'a> {
+    postgres: Option<SocketAddr>,
+    http: SocketAddr,
+    /// The distances to the ports of earlier clusters.
+    offsets: &'a [u16],
+}
+
+impl Ports<'_> {
+    /// From the ports that are lower than this agent's by `offsets`, to those that are higher by `up`.
+    fn redirects(&self, offsets: &[u16], up: u16) -> Vec<Redirect> {
+        let redirect = |own: SocketAddr, down: u16| {
+            Some(Redirect {
+                from: SocketAddr::new(own.ip(), own.port().checked_sub(down)?),
+                to: own.port().checked_add(up)?,
+            })
+        };
+        let own = self.postgres.into_iter().chain([self.http]);
+        own.flat_map(|own| offsets.iter().filter_map(move |down| redirect(own, *down)))
+            .collect()
+    }
+
+    /// To this cluster, from the ports of those that it has replaced.
+    fn inherited(&self, state: &ClusterState) -> Vec<Redirect> {
+        let is_wanted = state.predecessor.as_ref().is_some_and(|it| it.forwards_ports);
+        match is_wanted && state.clients.refused.is_none() {
+            true => self.redirects(self.offsets, 0),
+            false => Vec::new(),
+        }
+    }
+
+    /// To the new cluster of an upgrade, while that has the clients.
+    fn handed_over(&self, upgrade: &Upgrade) -> Vec<Redirect> {
+        match upgrade.forwards_ports && upgrade.new_side().refused.is_none() {
+            true => self.redirects(&[&[0], self.offsets].concat(), upgrade.port_offset),
+            false => Vec::new(),
+        }
+    }
+
+    fn bypass(&self, upgrade: &Upgrade) -> Option<Redirect> {
+        let own = self.postgres?;
+        Some(Redirect {
+            from: SocketAddr::new(own.ip(), upgrade.bypass_port(own.port())?),
+            to: own.port(),
+        })
+    }
+}
+
+/// A table in the kernel, and what it is known to contain.
+struct Table {
+    state_dir: PathBuf,
+    installed: Option<Vec<Redirect>>,
+}
+
+impl Table {
+    fn of(state_dir: PathBuf) -> Table {
+        Table {
+            state_dir,
+            installed: None,
+        }
+    }
+
+    async fn set(&mut self, wanted: Vec<Redirect>) -> Result<(), String> {
+        let is_current = self.installed.take().as_ref() == Some(&wanted);
+        let table = Redirects::of(&self.state_dir);
+        self.installed = Some(if is_current && wanted.is_empty() {
+            wanted
+        } else {
+            let install = move || match is_current && table.exist() {
+                true => Ok(wanted),
+                false => table.set(&wanted).map(|()| wanted),
+            };
+            let result = tokio::task::spawn_blocking(install).await;
+            result
+                .map_err(|it| it.to_string())?
+                .map_err(|it| it.to_string())?
+        });
+        Ok(())
+    }
+}
+
+/// Maintains this node's redirects until `stop`. They stay in the kernel afterward, like the server.
+pub async fn forward_ports(
+    file: NodeFile,
+    consensus: Arc<dyn Consensus>,
+    report: impl Fn(Option<String>),
+    mut stop: watch::Receiver<bool>,
+) {
+    let config = &file.config;
+    let ports = Ports {
+        postgres: config.postgres.as_ref().map(|postgres| postgres.listen),
+        http: config.http.listen,
+        offsets: &config.cluster.forward_port_offsets,
+    };
+    let mut own = Table::of(config.node.state_dir.clone());
+    // It is named after the new agent, which takes it over.
+    let mut successors: Option<Table> = None;
+    let mut states = consensus.watch();
+    loop {
+        let state = states.borrow_and_update().clone();
+        let mut result = own.set(ports.inherited(&state)).await;
+        let upgrade = state
+            .upgrade
+            .as_ref()
+            .filter(|it| it.phase != UpgradePhase::Aborting);
+        let state_dir = upgrade.map(|upgrade| file.places(upgrade.to).state_dir);
+        if let Some(mut table) = successors.take_if(|it| Some(&it.state_dir) != state_dir.as_ref()) {
+            result = result.and(table.set(Vec::new()).await);
+        }
+        if let Some((upgrade, state_dir)) = upgrade.zip(state_dir) {
+            // The bypass must not take the connections of another program. The cutover then finds that it is missing.
+            let bypass = ports
+                .bypass(upgrade)
+                .filter(|it| TcpListener::bind(it.from).is_ok());
+            let wanted = bypass.into_iter().chain(ports.handed_over(upgrade)).collect();
+            let set = successors
+                .get_or_insert_with(|| Table::of(state_dir))
+                .set(wanted)
+                .await;
+            result = result.and(if upgrade.forwards_ports { set } else { Ok(()) });
+        }
+        report(
+            result
+                .err()
+                .map(|error| format!("could not forward the old cluster's ports: {error}")),
+        );
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(CHECK_EVERY), if upgrade.is_some() || !ports.offsets.is_empty() => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+    }
+}
+
+async fn is_reachable(host: &str, port: Option<u16>) -> bool {
+    let Some(port) = port else { return false };
+    let connected = tokio::time::timeout(CONNECT, tokio::net::TcpStream::connect((host, port))).await;
+    matches!(connected, Ok(Ok(_)))
+}
+
+impl Job<'_> {
+    /// Decides and records whether the coming cutover forwards the ports. Returns the reasons against it.
+    pub(super) async fn decide_on_forwarding(&self) -> Result<(bool, Vec<Difference>), String> {
+        if self.state.level < UPGRADE_GATE_LEVEL {
+            return Ok((false, Vec::new()));
+        }
+        let unreachable = self.test_bypass().await?;
+        let consumers = self.consumers_with_positions().await?;
+        // An upgrade that replaces the cluster ends on the old ports in any case, so its consumers must be accepted.
+        let forwards = unreachable.is_empty() && (consumers.is_empty() || self.upgrade.options.replaces);
+        if forwards != self.upgrade.forwards_ports {
+            self.update(UpgradeUpdate::ForwardPorts(forwards)).await?;
+        }
+        Ok((forwards, [unreachable, consumers].concat()))
+    }
+
+    async fn test_bypass(&self) -> Result<Vec<Difference>, String> {
+        let mut found = Vec::new();
+        for (_, member) in self.state.data_members() {
+            let Some((host, port)) = member.server() else {
+                continue;
+            };
+            let bypass = self.upgrade.bypass_port(port);
+            let works = match self.upgrade.transfer {
+                None => self
+                    .old()?
+                    .through_bypass(self.upgrade)
+                    .on_node(&member.name)
+                    .open("postgres")
+                    .await
+                    .is_ok(),
+                Some(_) => is_reachable(host, bypass).await,
+            };
+            // A server that is down proves nothing.
+            if !works && is_reachable(host, Some(port)).await {
+                let detail = format!(
+                    "needs port {} to be unused and open, and NAT support in nf_tables",
+                    u32::from(port) + 2 * u32::from(self.upgrade.port_offset)
+                );
+                found.push(Difference::new(
+                    format!("port-forwarding:{}", member.name),
+                    detail,
+                ));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Such a consumer would resume at its LSN of the old cluster, and silently skip changes.
+    async fn consumers_with_positions(&self) -> Result<Vec<Difference>, String> {
+        let sql = format!(
+            "SELECT slot_name FROM pg_replication_slots WHERE plugin = 'pgoutput' AND NOT temporary \
+             AND NOT starts_with(slot_name, '{UPGRADE_SLOTS}')"
+        );
+        let rows = self.own_session().await?.rows(&sql).await;
+        let slots = rows
+            .map_err(|error| error.message)?
+            .into_iter()
+            .flatten()
+            .flatten();
+        let detail = "has a consumer that must be stopped now, and its position reset after the cutover";
+        Ok(slots
+            .map(|slot| Difference::new(format!("logical-slot:{slot}"), detail))
+            .collect())
+    }
+}
+
+/// Points the new cluster's subscriptions at `old`. Through a forwarded port, one would subscribe to its own cluster.
+pub(super) async fn route_subscriptions(
+    old: &Primary,
+    new: &Primary,
+    databases: &[Database],
+) -> Result<(), String> {
+    let sql = format!(
+        "SELECT datname, subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid WHERE subname = '{NAME}'"
+    );
+    let present = pairs(&new.open("postgres").await?, &sql).await?;
+    for database in databases {
+        let wanted = old.for_subscriptions(&database.name);
+        if present.get(&database.name) != Some(&wanted) {
+            let session = new.open(&database.name).await?;
+            if subscription(&session, "subname").await?.is_some() {
+                asked(
+                    &session,
+                    &format!("ALTER SUBSCRIPTION {NAME} CONNECTION {}", sql_literal(&wanted)),
+                )
+                .await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::cluster::Predecessor;
+
+    #[test]
+    fn all_earlier_ports_lead_to_the_cluster_that_has_the_clients() {
+        let ports = Ports {
+            postgres: Some(SocketAddr::from(([10, 0, 0, 1], 5433))),
+            http: SocketAddr::from(([10, 0, 0, 1], 8009)),
+            offsets: &[1],
+        };
+        let pairs = |all: Vec<Redirect>| all.iter().map(|it| (it.from.port(), it.to)).collect::<Vec<_>>();
+        let mut state = ClusterState {
+            predecessor: Some(Predecessor {
+                forwards_ports: true,
+                ..Predecessor::default()
+            }),
+            ..ClusterState::default()
+        };
+        assert_eq!(pairs(ports.inherited(&state)), [(5432, 5433), (8008, 8009)]);
+
+        let upgrade = serde_json::json!({
+            "id": "u", "to": 18, "port_offset": 1, "password": "", "phase": "switched", "since": 0, "phase_since": 0,
+            "paused": false, "new_turn": 1, "forwards_ports": true,
+        });
+        let mut upgrade: Upgrade = serde_json::from_value(upgrade).expect("an upgrade");
+        state.clients.refused = Some("replaced".to_owned());
+        assert_eq!(ports.inherited(&state), []);
+        let handed_over = [(5433, 5434), (5432, 5434), (8009, 8010), (8008, 8010)];
+        assert_eq!(pairs(ports.handed_over(&upgrade)), handed_over);
+        upgrade.phase = UpgradePhase::RollingBack;
+        assert_eq!(ports.handed_over(&upgrade), []);
+        assert_eq!(
+            pairs(ports.bypass(&upgrade).into_iter().collect()),
+            [(5435, 5433)]
+        );
+    }
+}

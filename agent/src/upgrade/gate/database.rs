@@ -1,0 +1,133 @@
+//! The gate's work in one replicated database.
+
+use super::inventory::Inventory;
+use super::{Difference, Direction, large_objects};
+use crate::upgrade::link::{Link, NAME};
+use crate::upgrade::primary::{asked, pairs, value};
+use crate::upgrade::turnover::{CATCH_UP, Mark, pass_a_mark};
+use agent_postgres::{Session, sql_literal};
+
+pub(super) const OBJECTS: &str = include_str!("objects.sql");
+
+/// What a cutover would lose or duplicate, by name and detail.
+const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
+    SELECT 'unlogged-table:' || oid::regclass, 'has rows, which are not replicated' FROM pg_class \
+    WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0";
+const ONLY_ON_THE_OLD_CLUSTER: &str = "SET LOCAL search_path = pg_catalog; \
+    SELECT 'subscription:' || subname, 'is not copied' FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+    WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' \
+    UNION ALL SELECT format('replica-trigger:%I on %s', tgname, tgrelid::regclass), \
+    'has fired again for replicated rows; check the tables that it writes with `pgctl upgrade compare`' \
+    FROM pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal";
+
+/// The populated materialized views, each after those that it reads directly or through views.
+const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
+    WITH RECURSIVE reads (view, source, depth) AS ( \
+      SELECT oid, oid, 0 FROM pg_class WHERE relkind = 'm' AND relispopulated \
+      UNION SELECT view, d.refobjid, depth + 1 FROM reads JOIN pg_rewrite r ON r.ev_class = source AND r.ev_type = '1' \
+      JOIN pg_depend d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid AND d.refclassid = 'pg_class'::regclass \
+      WHERE d.refobjid <> source AND depth < 100) \
+    SELECT view::regclass FROM reads GROUP BY view ORDER BY max(depth)";
+
+/// Returns the differences, and the [`large_objects::version`] that was copied.
+pub(super) async fn check(
+    link: &Link<'_>,
+    direction: Direction,
+) -> Result<(Vec<Difference>, String), String> {
+    let name = &link.database.name;
+    let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
+    // The source has run the application's event triggers for these changes already.
+    asked(&to, "SET session_replication_role = replica").await?;
+    let mut found = Inventory::read(&from, OBJECTS)
+        .await?
+        .impose(&to, OBJECTS)
+        .await?;
+    let version = large_objects::version(&from).await?;
+    found.extend(large_objects::synchronize(&from, &to).await?);
+    let mut exceptions = pairs(&from, NOT_REPLICATED).await?;
+    if direction == Direction::Cutover {
+        exceptions.extend(pairs(&from, ONLY_ON_THE_OLD_CLUSTER).await?);
+        found.extend(copy_ledger(&from, &to).await?);
+    }
+    found.extend(
+        exceptions
+            .into_iter()
+            .map(|(name, detail)| Difference::new(name, detail)),
+    );
+    found.extend(refresh_materialized_views(link, &from, &to).await?);
+    if let Err(why) = try_reverse_subscription(link, &from, &to).await {
+        found.push(Difference::new("reverse-replication:subscription", why));
+    }
+    Ok((found.into_iter().map(|it| it.within(name)).collect(), version))
+}
+
+async fn refresh_materialized_views(
+    link: &Link<'_>,
+    from: &Session,
+    to: &Session,
+) -> Result<Vec<Difference>, String> {
+    let views: Vec<String> = asked(from, MATERIALIZED_VIEWS)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect();
+    if !views.is_empty() {
+        // No view may be older than it is on the source.
+        pass_a_mark(from, to, link.database, Mark::Turnover, CATCH_UP).await?;
+    }
+    let mut found = Vec::new();
+    for view in views {
+        if let Err(why) = link
+            .to
+            .run_long(to, &format!("REFRESH MATERIALIZED VIEW {view}"))
+            .await
+        {
+            let detail = format!("could not be refreshed: {why}");
+            found.push(Difference::new(format!("materialized-view:{view}"), detail));
+        }
+    }
+    Ok(found)
+}
+
+/// The record of schema changes. It cannot change during an upgrade, and a ledger of views is copied with the schema.
+async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, String> {
+    let tables = "SELECT 'pgctl.' || relname FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('pgctl') \
+                  AND relkind = 'r' AND relname IN ('rollout_steps', 'versions')";
+    let mut found = Vec::new();
+    for table in asked(from, tables).await?.into_iter().flatten().flatten() {
+        let rows = value(
+            from,
+            &format!("SELECT coalesce(json_agg(t), '[]') FROM {table} t"),
+        )
+        .await?;
+        let write = format!(
+            "DELETE FROM {table}; INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, {})",
+            sql_literal(&rows)
+        );
+        if let Err(why) = asked(to, &write).await {
+            found.push(Difference::new(
+                format!("ledger:{table}"),
+                format!("could not be copied: {why}"),
+            ));
+        }
+    }
+    Ok(found)
+}
+
+/// Proves that today's publisher can log in to the other cluster, and has every table that it publishes.
+async fn try_reverse_subscription(link: &Link<'_>, from: &Session, to: &Session) -> Result<(), String> {
+    let published = format!("SELECT 1 FROM pg_catalog.pg_publication WHERE pubname = '{NAME}'");
+    if asked(to, &published).await?.is_empty() {
+        return Err(format!("needs publication \"{NAME}\" on the other cluster"));
+    }
+    let sql = format!(
+        "BEGIN; CREATE SUBSCRIPTION {NAME}_trial CONNECTION {} PUBLICATION {NAME} \
+         WITH (enabled = false, create_slot = false, slot_name = NONE, copy_data = false); ROLLBACK",
+        sql_literal(&link.to.for_subscriptions(&link.database.name))
+    );
+    let tried = asked(from, &sql).await;
+    tried
+        .map(drop)
+        .map_err(|why| format!("could not be created: {why}"))
+}

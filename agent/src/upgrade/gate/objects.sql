@@ -1,0 +1,89 @@
+-- The objects of one database, with their owners, privileges and comments. The columns are those of globals.sql.
+-- Definitions hold only what every supported version reports alike, so they omit expressions and view queries.
+-- A NULL definition exempts an item: the members of an extension differ between its versions.
+SET LOCAL search_path = pg_catalog; SET LOCAL jit = off;
+WITH candidates (classid, objid, relid, owner, acl, definition) AS (
+    SELECT 'pg_class'::regclass, c.oid, coalesce(i.indrelid, c.oid), CASE WHEN i.indrelid IS NULL THEN relowner END, relacl,
+        concat_ws(' ', relkind, relrowsecurity, relforcerowsecurity, CASE relkind WHEN 'r' THEN relreplident END, i.indisunique,
+            CASE WHEN i.indrelid IS NULL THEN (
+                SELECT md5(string_agg(concat_ws(' ', attname, format_type(atttypid, atttypmod)), ',' ORDER BY attname))
+                FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) END)
+    FROM pg_class c LEFT JOIN pg_index i ON i.indexrelid = c.oid
+    -- pg_dump leaves invalid indexes out.
+    WHERE c.oid >= 16384 AND relkind <> 't' AND relpersistence <> 't' AND i.indisvalid IS NOT false
+    UNION ALL
+    SELECT 'pg_namespace'::regclass, oid, NULL, nspowner, nspacl, '' FROM pg_namespace
+    WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'pgctl', 'pgctl_upgrade')
+    UNION ALL
+    SELECT 'pg_proc'::regclass, oid, NULL, proowner, coalesce(proacl, acldefault('f', proowner)),
+        concat_ws(' ', md5(prosrc), prosecdef, provolatile) FROM pg_proc WHERE oid >= 16384
+    UNION ALL
+    SELECT 'pg_type'::regclass, t.oid, NULL, typowner, coalesce(typacl, acldefault('T', typowner)),
+        concat_ws(' ', typtype, (SELECT md5(string_agg(enumlabel, ',' ORDER BY enumsortorder)) FROM pg_enum WHERE enumtypid = t.oid))
+    FROM pg_type t WHERE t.oid >= 16384 AND typtype <> 'm'
+    UNION ALL
+    SELECT 'pg_constraint'::regclass, oid, conrelid, NULL, NULL, contype::text FROM pg_constraint
+    WHERE oid >= 16384 AND conrelid <> 0 AND contype NOT IN ('n', 't') AND conparentid = 0 AND coninhcount = 0
+    UNION ALL
+    SELECT 'pg_trigger'::regclass, oid, tgrelid, NULL, NULL, concat_ws(' ', tgenabled, tgtype, tgfoid::regprocedure) FROM pg_trigger
+    WHERE NOT tgisinternal AND tgparentid = 0
+    UNION ALL
+    SELECT 'pg_policy'::regclass, oid, polrelid, NULL, NULL, concat_ws(' ', polcmd, polpermissive,
+        (SELECT string_agg(r::regrole::text, ',' ORDER BY r::regrole::text) FROM unnest(polroles) r)) FROM pg_policy
+    UNION ALL
+    SELECT 'pg_extension'::regclass, oid, NULL, NULL, NULL, '' FROM pg_extension
+    UNION ALL
+    SELECT 'pg_event_trigger'::regclass, oid, NULL, evtowner, NULL, evtenabled::text FROM pg_event_trigger
+    WHERE evtname NOT LIKE 'pgctl\_upgrade%'
+    UNION ALL
+    SELECT 'pg_publication'::regclass, oid, NULL, pubowner, NULL, concat_ws(' ', puballtables, pubinsert, pubupdate, pubdelete)
+    FROM pg_publication WHERE pubname <> 'pgctl_upgrade'
+    UNION ALL
+    SELECT 'pg_foreign_server'::regclass, oid, NULL, srvowner, srvacl, md5(array(SELECT unnest(srvoptions) ORDER BY 1)::text)
+    FROM pg_foreign_server
+), objects AS (
+    SELECT c.*, o.type, o.identity,
+        EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, d.deptype) = (c.classid, c.objid, 'e'))
+        OR EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, d.deptype) = ('pg_class'::regclass, c.relid, 'e')) AS exempt
+    FROM candidates c, pg_identify_object(c.classid, c.objid, 0) o
+    WHERE coalesce(o.schema, '') !~ '^(pg_|pgctl$|pgctl_upgrade$|information_schema$)'
+        AND NOT EXISTS (SELECT FROM pg_class r JOIN pg_namespace n ON n.oid = r.relnamespace
+            WHERE r.oid = c.relid AND n.nspname ~ '^(pg_|pgctl$|pgctl_upgrade$)')
+        -- Row types, array types and the like come and go with another object.
+        AND NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, d.objsubid, d.deptype) = (c.classid, c.objid, 0, 'i'))
+), items (exempt, rank, name, definition, establish, remove) AS (
+    SELECT exempt, 0, replace(type, ' ', '-') || ':' || identity, definition, NULL, NULL FROM objects
+    UNION ALL
+    SELECT exempt, 1, format('owner:%s %s', type, identity), owner::regrole::text,
+        format('ALTER %s %s OWNER TO %s', type, identity, owner::regrole), NULL
+    FROM objects WHERE owner IS NOT NULL
+    UNION ALL
+    -- An extension grants only to PUBLIC and predefined roles, so other grants on its members are the operator's.
+    SELECT exempt AND role ~ '^(PUBLIC$|pg_)', 2, format('privilege:%s:%s:%s', identity, lower(privilege), role), bool_or(is_grantable)::text,
+        format(CASE WHEN bool_or(is_grantable) THEN 'GRANT %1$s ON %2$s TO %3$s WITH GRANT OPTION'
+            ELSE 'GRANT %1$s ON %2$s TO %3$s; REVOKE GRANT OPTION FOR %1$s ON %2$s FROM %3$s' END, privilege, object, role),
+        format('REVOKE %s ON %s FROM %s', privilege, object, role)
+    FROM (
+        SELECT exempt, type, identity, owner, acl, '' FROM objects
+        UNION ALL SELECT exempt, 'table', identity, owner, attacl, format(' (%I)', attname)
+        FROM objects JOIN pg_attribute ON attrelid = objid WHERE classid = 'pg_class'::regclass AND attacl IS NOT NULL AND NOT attisdropped
+    ) o (exempt, type, identity, owner, acl, columns),
+        aclexplode(acl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') role, concat(privilege_type, columns) privilege,
+        concat(CASE WHEN type IN ('function', 'procedure', 'aggregate') THEN 'ROUTINE' WHEN type = 'server' THEN 'FOREIGN SERVER'
+            WHEN type IN ('sequence', 'schema', 'type') THEN type ELSE 'TABLE' END, ' ', identity) object
+    -- MAINTAIN is new in version 17.
+    WHERE grantee <> owner AND privilege_type <> 'MAINTAIN' GROUP BY exempt, identity, object, privilege, role
+    UNION ALL
+    SELECT exempt, 2, 'comment:' || object, md5(description), format('COMMENT ON %s IS %L', object, description),
+        format('COMMENT ON %s IS NULL', object)
+    FROM objects JOIN pg_description ON (classoid, objoid) = (classid, objid),
+        concat(CASE WHEN objsubid > 0 THEN 'column' ELSE replace(type, 'table constraint', 'constraint') END, ' ',
+            (pg_identify_object(classid, objid, objsubid)).identity) object
+    WHERE type <> 'extension'
+    UNION ALL
+    SELECT false, 0, format('default-privilege:%s:%s:%s:%s:%s', defaclrole::regrole, defaclnamespace::regnamespace, defaclobjtype,
+        lower(privilege_type), role), is_grantable::text, NULL, NULL
+    FROM pg_default_acl, aclexplode(defaclacl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') role
+    WHERE privilege_type <> 'MAINTAIN' AND grantee <> defaclrole
+)
+SELECT rank, name, CASE WHEN NOT exempt THEN definition END, establish, remove FROM items

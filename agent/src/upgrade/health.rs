@@ -1,0 +1,189 @@
+//! Reports the lag of replication between the clusters, and the error that stops it.
+
+use super::executor::Job;
+use super::link::NAME;
+use super::primary::{Primary, asked};
+use agent_core::cluster::{StepError, UpgradeHealth, UpgradeUpdate};
+use agent_core::redact;
+use agent_postgres::{Session, UPGRADE_SLOTS};
+
+/// The end of the subscriber's server log. PostgreSQL reports the errors of its workers nowhere else.
+const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_stat_file(file)).size - 32768, 0), 32768), 'escape') \
+    FROM pg_current_logfile('stderr') file WHERE file IS NOT NULL";
+
+/// What the step has just seen of replication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Replication {
+    Advances,
+    /// It may be slow or failing.
+    Lags,
+    /// Tables are being copied, and workers have failed at some time.
+    CopyHadErrors,
+}
+
+impl Job<'_> {
+    /// Records the health, and fails while replication does. `is_reverse`: the old cluster subscribes.
+    pub(super) async fn report_health(
+        &self,
+        (from, to): (&Primary, &Primary),
+        seen: Replication,
+        is_reverse: bool,
+    ) -> Result<(), StepError> {
+        let failure = match seen {
+            Replication::Advances => None,
+            seen => failure(&to.open("postgres").await?, seen).await?,
+        };
+        let error = failure.as_ref().map(|it| redact::status_message(&it.message));
+        self.record_health(UpgradeHealth {
+            lag_bytes: lag(&from.open("postgres").await?).await?,
+            can_roll_back: is_reverse.then_some(error.is_none()),
+            error,
+        })
+        .await;
+        failure.map_or(Ok(()), Err)
+    }
+
+    pub(super) async fn record_health(&self, health: UpgradeHealth) {
+        let before = self.upgrade.health.as_ref();
+        if before == Some(&health) {
+            return;
+        }
+        if health.error.is_none()
+            && before.is_some_and(|it| it.error.is_some() && it.error == self.upgrade.note)
+        {
+            self.note("", false, None).await;
+        }
+        if let Err(error) = self.update(UpgradeUpdate::Health(health)).await {
+            tracing::debug!(error, "could not record the health of the upgrade");
+        }
+    }
+}
+
+async fn lag(publisher: &Session) -> Result<Option<u64>, String> {
+    let sql = format!(
+        "SELECT greatest(max(pg_current_wal_lsn() - confirmed_flush_lsn), 0) FROM pg_replication_slots \
+         WHERE starts_with(slot_name, '{UPGRADE_SLOTS}') HAVING count(confirmed_flush_lsn) > 0"
+    );
+    let bytes = asked(publisher, &sql)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next();
+    // Every change is a Raft entry, so small ones are dropped.
+    Ok(bytes
+        .and_then(|it| it.parse::<u64>().ok())
+        .map(|bytes| bytes >> 20 << 20))
+}
+
+/// A failing worker exits and is started again, so it is absent or young. A worker that is merely slow is old.
+async fn failure(subscriber: &Session, seen: Replication) -> Result<Option<StepError>, String> {
+    let (copying, worker) = match seen {
+        Replication::CopyHadErrors => (
+            "AND EXISTS (SELECT FROM pg_stat_subscription_stats t WHERE t.subid = s.oid \
+             AND t.apply_error_count + t.sync_error_count > 0)",
+            "NOT NULL",
+        ),
+        _ => ("", "NULL"),
+    };
+    let restarts = format!(
+        "SELECT d.datname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+         WHERE subname = '{NAME}' AND subenabled {copying} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
+         JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {worker} \
+         AND a.backend_start < now() - interval '2 s') LIMIT 1"
+    );
+    let Some(database) = asked(subscriber, &restarts)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next()
+    else {
+        return Ok(None);
+    };
+    let log = asked(subscriber, LOG_TAIL).await.unwrap_or_default();
+    let log: String = log.into_iter().flatten().flatten().collect();
+    Ok(match last_error(&log) {
+        Some((Some(table), error)) => Some(StepError::needs_operator(format!(
+            "replication fails in table \"{table}\": {error}"
+        ))),
+        Some((None, error)) => Some(StepError::retry(format!(
+            "replication fails in database \"{database}\": {error}"
+        ))),
+        // The counters include errors that are long over.
+        None if seen == Replication::CopyHadErrors => None,
+        None => Some(StepError::retry(format!(
+            "replication fails in database \"{database}\"; see the server log of the subscribing cluster's primary"
+        ))),
+    })
+}
+
+/// The last error of an apply or copy worker, with its table, unless the log shows that the copy has succeeded since.
+fn last_error(log: &str) -> Option<(Option<String>, String)> {
+    let between = |line: &str, before: &str, after: &str| {
+        let (_, rest) = line.split_once(before)?;
+        Some(rest.split_once(after)?.0.to_owned())
+    };
+    let (mut table, mut has_exited) = (None, false);
+    let mut finished = Vec::new();
+    for line in log.lines().rev() {
+        finished.extend(between(line, ", table \"", "\" has finished"));
+        table = between(line, "target relation \"", "\"")
+            .or_else(|| between(line, "COPY ", ", line "))
+            .or_else(|| between(line, "row-level security enabled: \"", "\""))
+            .or(table);
+        has_exited |= line.contains("\"logical replication") && line.contains("exit code 1");
+        let Some((_, message)) = line.split_once("ERROR:  ") else {
+            continue;
+        };
+        let is_current = match &table {
+            Some(table) => !finished.contains(table),
+            None => has_exited && finished.is_empty(),
+        };
+        if is_current {
+            // A value of the row can follow.
+            let message = message.split(": \"").next().unwrap_or(message);
+            return Some((table, message.trim().to_owned()));
+        }
+        (table, has_exited) = (None, false);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_worker_error_is_found_without_row_values() {
+        let apply = "[7] ERROR:  duplicate key value violates unique constraint \"a_pkey\"\n\
+            [7] DETAIL:  Key (id)=(1) already exists.\n\
+            [7] CONTEXT:  processing remote data during \"INSERT\" for replication target relation \"public.a\" in transaction 7\n";
+        let copy = "[8] ERROR:  invalid input syntax for type integer: \"secret\"\n\
+            [8] CONTEXT:  PL/pgSQL function f() line 1\n\tCOPY b, line 3: \"secret\"\n";
+        let unrelated = "[9] ERROR:  relation \"x\" does not exist\n[9] STATEMENT:  SELECT * FROM x\n";
+        let finished = "[10] LOG:  worker for subscription \"s\", table \"b\" has finished\n";
+        let lost = "[11] ERROR:  could not start WAL streaming\n\
+            [1] LOG:  background worker \"logical replication worker\" (PID 11) exited with exit code 1\n";
+        for (log, expected) in [
+            (
+                [copy, apply, unrelated].concat(),
+                Some("public.a: duplicate key value violates unique constraint \"a_pkey\""),
+            ),
+            (
+                [apply, copy].concat(),
+                Some("b: invalid input syntax for type integer"),
+            ),
+            (
+                [lost, unrelated].concat(),
+                Some(": could not start WAL streaming"),
+            ),
+            ([copy, lost, finished].concat(), None),
+            (unrelated.to_owned(), None),
+        ] {
+            let found =
+                last_error(&log).map(|(table, error)| format!("{}: {error}", table.unwrap_or_default()));
+            assert_eq!(found.as_deref(), expected, "{log}");
+        }
+    }
+}

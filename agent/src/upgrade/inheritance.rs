@@ -1,0 +1,103 @@
+//! Sends the old cluster's replicated state to the new cluster, and takes the new cluster's changes back for a rollback.
+
+use super::Upgrades;
+use super::executor::Job;
+use super::node_file::further;
+use super::primary::{Primary, connect};
+use agent_core::cluster::{Inheritance, Predecessor, UPGRADE_GATE_LEVEL, UpgradePhase, UpgradeUpdate};
+use proto::upgrade::InheritRequest;
+use proto::upgrade::clients_client::ClientsClient;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const WITHIN: Duration = Duration::from_secs(8);
+const RETRY: Duration = Duration::from_millis(500);
+
+impl Upgrades {
+    /// Every agent sends changes to the new agent on its node, so that they arrive in every phase, and without a primary.
+    pub async fn pass_state_on(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        let mut states = self.consensus.watch();
+        let mut sent = None;
+        loop {
+            let state = states.borrow_and_update().clone();
+            let upgrade = state
+                .upgrade
+                .as_ref()
+                .filter(|it| it.phase != UpgradePhase::Aborting);
+            let mut failed = false;
+            if let Some((upgrade, predecessor)) = upgrade.zip(state.as_predecessor()) {
+                let content = Predecessor {
+                    sequence: 0,
+                    ..predecessor.clone()
+                };
+                let content = Some((upgrade.id.clone(), content));
+                let agent = further(&self.file.config.peer.advertise.to_string(), upgrade.port_offset);
+                if let (true, Ok(agent)) = (sent != content, agent) {
+                    let result = tokio::select! {
+                        result = self.send_state(&agent, &predecessor) => result,
+                        _ = stop.wait_for(|stop| *stop) => return,
+                    };
+                    failed = result.is_err();
+                    sent = content.filter(|_| !failed);
+                }
+            }
+            tokio::select! {
+                changed = states.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(RETRY), if failed => {}
+                _ = stop.wait_for(|stop| *stop) => return,
+            }
+        }
+    }
+
+    /// Returns the new cluster's state as it has inherited it, and as it is now.
+    async fn send_state(
+        &self,
+        agent: &str,
+        state: &Predecessor,
+    ) -> Result<(Inheritance, Inheritance), String> {
+        let request = InheritRequest {
+            predecessor: serde_json::to_string(state).map_err(|error| error.to_string())?,
+        };
+        let mut client = ClientsClient::new(connect(self, agent).await?);
+        let failed = |why: &str| format!("could not copy the cluster's settings to agent {agent}: {why}");
+        let reply = tokio::time::timeout(WITHIN, client.inherit(request)).await;
+        let reply = reply.map_err(|_| failed("timed out"))?;
+        let reply = reply.map_err(|status| failed(status.message()))?.into_inner();
+        let read = |json: &str| serde_json::from_str(json).map_err(|_| failed("invalid reply"));
+        Ok((read(&reply.inherited)?, read(&reply.current)?))
+    }
+}
+
+impl Job<'_> {
+    /// Returns once the new cluster has committed the newest state of this one.
+    pub(super) async fn confirm_inheritance(
+        &self,
+        agent: &str,
+    ) -> Result<Option<(Inheritance, Inheritance)>, String> {
+        match self.room.consensus.state().as_predecessor() {
+            Some(state) => self.room.send_state(agent, &state).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Takes over what operators have changed directly on the new cluster.
+    pub(super) async fn adopt_changes(&self, new: &Primary) -> Result<(), String> {
+        match self.confirm_inheritance(&new.agent).await? {
+            Some((inherited, current)) if inherited != current => {
+                self.update(UpgradeUpdate::Adopt(Box::new(inherited), Box::new(current)))
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn update(&self, update: UpgradeUpdate) -> Result<(), String> {
+        // Older agents could not apply the entry.
+        if self.state.level < UPGRADE_GATE_LEVEL {
+            return Ok(());
+        }
+        let updated = self.room.update(&self.upgrade.id, update).await;
+        updated.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,157 @@
+//! The end of an upgrade with `--replace`: on one node after the other, the new cluster's agent takes the place of the old one.
+//!
+//! The old agent stops the new agent and its server, writes `successor.toml`, and executes itself again. Before that file
+//! exists, a restart repeats the move; afterward, it completes the move.
+
+use super::primary::new_cluster;
+use super::{Upgrades, programs_of};
+use crate::config::Loaded;
+use crate::config::successor::Successor;
+use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
+use agent_core::decide::replacement::{Candidate, waits_for};
+use agent_fencing::kernel_lease::{Gate, Place};
+use agent_ports::durable;
+use agent_postgres::TreeKiller;
+use anyhow::Context;
+use proto::control::Member;
+use std::net::SocketAddr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+/// In the old state directory, with the path of the old data directory, until nothing of the old server is left running.
+const RETIRING: &str = "retiring";
+const CONFIRM_AFTER: Duration = Duration::from_secs(2);
+const KILL_WITHIN: Duration = Duration::from_secs(15);
+
+/// Ends the old agent, which must then start again as the new one.
+#[derive(Debug, thiserror::Error)]
+#[error("this node is moving to the upgraded cluster")]
+pub struct Replaced;
+
+fn candidate(state: &ClusterState, member: &Member) -> Candidate {
+    let old = state.member_named(&member.name);
+    let reports = member.report_age_ms.is_some_and(|age| age < 2_000);
+    let works = match member.kind.as_str() {
+        "witness" => true,
+        _ if member.holder => member.gate_open == Some(true),
+        // A delayed standby does not stream until its replay has caught up, and a fenced node runs no server.
+        _ => {
+            member.state == "streaming"
+                || member.fenced.is_some()
+                || (member.role == "standby" && member.tags.contains_key("delay"))
+        }
+    };
+    Candidate {
+        name: member.name.clone(),
+        is_primary: member.holder,
+        has_moved: old.is_none_or(|(_, old)| old.peer == member.peer),
+        is_healthy: reports && works,
+    }
+}
+
+impl Upgrades {
+    /// Whether this node is the next to move.
+    pub(super) async fn is_next_to_move(&self, state: &ClusterState, upgrade: &Upgrade) -> bool {
+        if !self.seems_next_to_move(state, upgrade).await {
+            return false;
+        }
+        // The last report of a node that has just moved can precede its restart.
+        tokio::time::sleep(CONFIRM_AFTER).await;
+        self.seems_next_to_move(state, upgrade).await
+    }
+
+    async fn seems_next_to_move(&self, state: &ClusterState, upgrade: &Upgrade) -> bool {
+        if !upgrade.options.replaces || upgrade.new_side().refused.is_some() {
+            return false;
+        }
+        let Ok(cluster) = new_cluster(self, state, upgrade).await else {
+            return false;
+        };
+        let members: Vec<_> = cluster.members.iter().map(|it| candidate(state, it)).collect();
+        // Once a majority has left the old cluster, a lagging agent cannot learn from it that the upgrade is finished.
+        let has_begun = cluster.members.iter().any(|new| {
+            state
+                .member_named(&new.name)
+                .is_some_and(|(_, old)| old.peer == new.peer)
+        });
+        // In a paused cluster, nothing would start the server again.
+        let is_settled = cluster.pause.is_none() && cluster.sync.is_none_or(|sync| !sync.changing);
+        let converts = upgrade.transfer.is_some() && state.holder == Some(self.consensus.node_id());
+        (upgrade.phase == UpgradePhase::Finished || has_begun)
+            && is_settled
+            && (!converts || self.has_finished_conversion(upgrade))
+            && waits_for(&members, &self.file.config.node.name).is_none()
+    }
+
+    /// Commits the move. The new agent and its server must have ended.
+    pub(super) async fn record_move(&self, upgrade: &Upgrade) -> Result<(), String> {
+        let (config, places) = (self.file.config.clone(), self.file.places(upgrade.to));
+        let bin_dir = match config.postgres {
+            Some(_) => Some(programs_of(upgrade.bin_dir.as_deref(), upgrade.to).await?),
+            None => None,
+        };
+        let offset = upgrade.port_offset;
+        let record = move || {
+            let state_dir = &config.node.state_dir;
+            if let Some(postgres) = &config.postgres {
+                let port = postgres.listen.port().saturating_add(offset);
+                remove_kernel_lease(SocketAddr::new(postgres.listen.ip(), port), &places.state_dir);
+                durable::replace(
+                    &state_dir.join(RETIRING),
+                    postgres.data_dir.as_os_str().as_bytes(),
+                )?;
+            }
+            let successor = Successor {
+                state_dir: places.state_dir,
+                data_dir: places.data_dir,
+                bin_dir,
+            };
+            successor.write(state_dir)
+        };
+        let recorded = tokio::task::spawn_blocking(record).await;
+        recorded
+            .map_err(|it| it.to_string())?
+            .map_err(|it| it.to_string())
+    }
+}
+
+/// An expired lease would block the next server on that port.
+fn remove_kernel_lease(listen: SocketAddr, state_dir: &Path) {
+    if let Ok(Some(gate)) = Gate::find(Place::new(listen, state_dir), Box::new(crate::lease::clock::read))
+        && let Err(error) = gate.remove()
+    {
+        tracing::warn!(%error, "could not remove the kernel lease of a stopped server");
+    }
+}
+
+/// At the first start after the move: frees the port of the old server, which has normally shut down already.
+///
+/// # Errors
+/// When the old server's processes do not end.
+pub fn retire_old_server(loaded: &Loaded) -> anyhow::Result<()> {
+    let config = &loaded.config;
+    let (Some(state_dir), Some(postgres)) = (&loaded.replaced, &config.postgres) else {
+        return Ok(());
+    };
+    let marker = state_dir.join(RETIRING);
+    if !marker.exists() {
+        return Ok(());
+    }
+    let data_dir = limits::read_to_string(&marker)
+        .with_context(|| format!("could not read \"{}\"", marker.display()))?;
+    TreeKiller::of(
+        &config.cluster.name,
+        &config.node.name,
+        Path::new(&data_dir),
+        state_dir,
+    )
+    .kill(KILL_WITHIN)
+    .context("could not stop the old version's server")?;
+    remove_kernel_lease(postgres.listen, state_dir);
+    tracing::info!(
+        data_dir,
+        "the old version's data directory is no longer used and can be deleted"
+    );
+    std::fs::remove_file(&marker).with_context(|| format!("could not remove \"{}\"", marker.display()))
+}

@@ -1,0 +1,32 @@
+//! `NOT VALID` check constraints, which old rows may violate. The new cluster gets them only after the initial copy.
+
+use super::primary::{asked, pairs};
+use agent_postgres::Session;
+
+/// The statement that drops each one, and the statement that adds it.
+const CONSTRAINTS: &str = "SET LOCAL search_path = pg_catalog; \
+    SELECT format('ALTER %s DROP CONSTRAINT %I', object, conname), \
+      format('ALTER %s ADD CONSTRAINT %I %s', object, conname, pg_get_constraintdef(oid)) \
+    FROM pg_constraint, coalesce('TABLE ' || nullif(conrelid, 0)::regclass, 'DOMAIN ' || contypid::regtype) object \
+    WHERE contype = 'c' AND NOT convalidated AND coninhcount = 0 ORDER BY 1";
+
+pub(super) async fn remove(subscriber: &Session) -> Result<(), String> {
+    for drop in pairs(subscriber, CONSTRAINTS).await?.keys() {
+        asked(subscriber, drop).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn restore(publisher: &Session, subscriber: &Session) -> Result<(), String> {
+    let present = pairs(subscriber, CONSTRAINTS).await?;
+    for (drop, add) in pairs(publisher, CONSTRAINTS).await? {
+        if !present.contains_key(&drop) {
+            asked(
+                subscriber,
+                &format!("SET LOCAL session_replication_role = replica; {add}"),
+            )
+            .await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! Waits while the nodes of a finished upgrade move to the original ports.
+
+use crate::output::plain;
+use crate::session::Session;
+use proto::control::Cluster;
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(250);
+const REPORT_EVERY: Duration = Duration::from_secs(20);
+/// How long the last server gets to come back after every node has moved.
+const SETTLE_WITHIN: Duration = Duration::from_secs(30);
+
+/// The nodes of `old` that do not answer as members of the new cluster yet.
+fn waiting<'a>(old: &'a Cluster, now: Option<&Cluster>) -> Vec<&'a str> {
+    let new = now.filter(|now| now.system_id != old.system_id);
+    let has_moved = |name: &str, peer: &str| {
+        new.is_some_and(|new| new.members.iter().all(|it| it.name != name || it.peer == peer))
+    };
+    let members = old.members.iter().filter(|it| !has_moved(&it.name, &it.peer));
+    members.map(|it| it.name.as_str()).collect()
+}
+
+fn is_settled(cluster: &Cluster) -> bool {
+    let works = |member: &proto::control::Member| match member.holder {
+        true => member.gate_open == Some(true),
+        false => member.kind == "witness" || member.state == "streaming",
+    };
+    cluster.members.iter().any(|it| it.holder) && cluster.members.iter().all(works)
+}
+
+/// `old` is the cluster as it was before the upgrade was finished.
+pub(super) async fn wait(session: &Session, old: &Cluster) {
+    let (mut reported, mut moved_at) = (Instant::now(), None);
+    loop {
+        // Each agent is unavailable for a moment.
+        let now = session.cluster().await.ok();
+        let waiting = waiting(old, now.as_ref());
+        if waiting.is_empty() {
+            let since = *moved_at.get_or_insert_with(Instant::now);
+            if now.as_ref().is_some_and(is_settled) || since.elapsed() > SETTLE_WITHIN {
+                return;
+            }
+        } else if reported.elapsed() > REPORT_EVERY {
+            reported = Instant::now();
+            eprintln!(
+                "still moving to the original ports: {}; a node moves only while all others are healthy and \
+                 the cluster is not paused; the move continues if you interrupt this command",
+                plain(&waiting.join(", "))
+            );
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

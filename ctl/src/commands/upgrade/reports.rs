@@ -1,0 +1,123 @@
+//! The output of `pgctl upgrade`.
+
+use crate::failure::Failure;
+use crate::output::{self, Format};
+use crate::wall_time::{span, utc};
+use proto::upgrade::{PlanReply, Status, UpgradeState};
+
+pub(super) fn tell_plan(format: Format, to: u32, reply: &PlanReply) -> Result<(), Failure> {
+    if format == Format::Json {
+        output::json(reply)?;
+    } else {
+        output::line(format!(
+            "Upgrade from {} to {to}: {} in all databases (checked on {})",
+            version_name(reply.server_version),
+            agent_core::units::Size(reply.bytes),
+            reply.node
+        ))?;
+        for check in &reply.checks {
+            output::line(format!("{:<5}  {}", check.verdict.to_uppercase(), check.title))?;
+            for found in &check.found {
+                output::line(format!("         {found}"))?;
+            }
+            if !check.next.is_empty() {
+                output::line(format!("       > {}", check.next))?;
+            }
+        }
+    }
+    match blocked(reply) {
+        0 => Ok(()),
+        blocked => Err(Failure::Refused {
+            id: "upgrade-blocked".to_owned(),
+            message: format!("{blocked} of {} checks block the upgrade", reply.checks.len()),
+            next: "Fix the problems marked BLOCK, then run `pgctl upgrade plan` again.".to_owned(),
+        }),
+    }
+}
+
+pub(super) fn blocked(reply: &PlanReply) -> usize {
+    reply
+        .checks
+        .iter()
+        .filter(|check| check.verdict == "block")
+        .count()
+}
+
+pub(super) fn moved(format: Format, end: &UpgradeState, what: &str) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(end);
+    }
+    let pause = end
+        .pause_ms
+        .map_or_else(String::new, |pause| format!(" (write downtime: {pause} ms)"));
+    output::line(format!("{what}{pause}"))?;
+    match end.note.as_str() {
+        "" => Ok(()),
+        note => output::line(note),
+    }
+}
+
+pub(super) fn finished(end: &UpgradeState) -> Result<(), Failure> {
+    if end.replace {
+        return output::line(format!(
+            "upgrade finished: every node runs PostgreSQL {} on the original ports. You can delete the old data directories.",
+            end.to
+        ));
+    }
+    output::line(format!(
+        "upgrade finished. To replace the old agents with the new ones on port {}, run this on one node at a time:\n  cp {} /etc/pgctl/node.toml && systemctl restart pgctl-agent",
+        end.agents
+            .first()
+            .and_then(|agent| agent.rsplit(':').next())
+            .unwrap_or("?"),
+        end.node_file
+    ))
+}
+
+pub(super) fn show(format: Format, status: &Status) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(status);
+    }
+    let Some(upgrade) = &status.upgrade else {
+        return output::line(
+            "no upgrade is in progress; check the prerequisites with `pgctl upgrade plan --to VERSION`",
+        );
+    };
+    output::line(format!("to PostgreSQL {}: {}", upgrade.to, upgrade.phase))?;
+    let fact = |name: &str, value: String| output::line(format!("  {name:<12} {value}"));
+    fact("begun", utc(upgrade.since_unix_ms))?;
+    if !upgrade.pg_upgrade.is_empty() {
+        fact("by", format!("pg_upgrade --{}", upgrade.pg_upgrade))?;
+    }
+    if !upgrade.order.is_empty() {
+        fact("ordered", upgrade.order.clone())?;
+    }
+    if !upgrade.note.is_empty() {
+        fact("now", upgrade.note.clone())?;
+    }
+    if !upgrade.error.is_empty() && upgrade.error != upgrade.note {
+        fact("error", upgrade.error.clone())?;
+    }
+    if let Some(lag) = upgrade.lag_bytes {
+        let shown = match lag {
+            0 => "less than 1 MiB".to_owned(),
+            bytes => agent_core::units::Size(bytes).to_string(),
+        };
+        fact("lag", shown)?;
+    }
+    if let Some(possible) = upgrade.can_roll_back {
+        fact(
+            "rollback",
+            if possible { "possible" } else { "not possible" }.to_owned(),
+        )?;
+    }
+    if let Some(pause) = upgrade.pause_ms {
+        fact("write pause", span(pause))?;
+    }
+    fact("new agents", upgrade.agents.join(","))?;
+    fact("new servers", upgrade.servers.join(","))
+}
+
+fn version_name(number: u32) -> String {
+    format!("{}.{}", number / 10_000, number % 10_000)
+}

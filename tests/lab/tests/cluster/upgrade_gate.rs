@@ -1,0 +1,312 @@
+//! Everything that is not a row moves with the clients, or is named. `pg_dumpall` is the judge.
+
+use crate::archive::place;
+use crate::scene::{RECOVERY, Scene, until_value};
+use crate::upgrade_rig::{
+    before_an_upgrade, is_replaced, led, locally, logs, start, status, two_versions, until_phase, writable,
+};
+use anyhow::{Context, Result, ensure};
+use lab::{Lab, Mono, sql, verify, wait_until};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// Each element is one transaction in the named database.
+const BEFORE_START: &[(&str, &str)] = &[
+    ("postgres", "ALTER TABLE lab_writes REPLICA IDENTITY FULL"),
+    ("postgres", "CREATE ROLE app LOGIN PASSWORD 'one'; CREATE ROLE leaver; CREATE ROLE staff"),
+    ("postgres", "CREATE DATABASE shop ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0"),
+    ("postgres", "CREATE DATABASE golden IS_TEMPLATE true"),
+    ("postgres", "ALTER SYSTEM SET work_mem = '77MB'"),
+    ("golden", "CREATE TABLE seed AS SELECT 1 AS id"),
+    ("template1", "CREATE TABLE base (id int)"),
+    (
+        "shop",
+        "CREATE TABLE note (id serial PRIMARY KEY, tenant text DEFAULT 'Müller'); INSERT INTO note DEFAULT VALUES;
+         ALTER TABLE note OWNER TO app, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE POLICY own ON note USING (tenant = user);
+         CREATE TABLE price (id int PRIMARY KEY, n int); INSERT INTO price VALUES (1, -1);
+         ALTER TABLE price ADD CHECK (n > 0) NOT VALID; ALTER TABLE price OWNER TO leaver;
+         GRANT SELECT ON note TO staff; GRANT UPDATE (n) ON price TO app;
+         CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM note;
+         CREATE MATERIALIZED VIEW doubled AS SELECT 2 * sum(n) FROM total;
+         CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w OPTIONS (host 'h', dbname 'd');
+         CREATE SEQUENCE restarted; CREATE UNLOGGED TABLE cache AS SELECT 1 AS id",
+    ),
+];
+
+const AFTER_START: &[(&str, &str)] = &[
+    (
+        "postgres",
+        "ALTER ROLE app PASSWORD 'two' VALID UNTIL '2100-01-01' CONNECTION LIMIT 7; CREATE ROLE joiner IN ROLE staff;
+         ALTER ROLE app SET search_path = shop, \"a b\"; REVOKE CONNECT ON DATABASE shop FROM PUBLIC;
+         GRANT CONNECT ON DATABASE shop TO staff; COMMENT ON ROLE app IS 'the application'",
+    ),
+    ("golden", "INSERT INTO seed VALUES (2)"),
+    (
+        "shop",
+        "REASSIGN OWNED BY leaver TO staff; DROP ROLE leaver;
+         SELECT lo_from_bytea(4711, convert_to(repeat('contract', 200000), 'UTF8')); SELECT setval('restarted', 42, false);
+         COMMENT ON COLUMN note.tenant IS 'größer'; INSERT INTO note DEFAULT VALUES;
+         REFRESH MATERIALIZED VIEW total; REFRESH MATERIALIZED VIEW doubled",
+    ),
+];
+
+const AFTER_CUTOVER: &[(&str, &str)] = &[
+    (
+        "postgres",
+        "ALTER ROLE app PASSWORD 'three'; REVOKE staff FROM joiner; ALTER ROLE app RESET search_path",
+    ),
+    (
+        "shop",
+        "SELECT lo_put(4711, 3, 'x'), lo_from_bytea(4712, ''); INSERT INTO note DEFAULT VALUES",
+    ),
+];
+
+async fn run(server: SocketAddr, statements: &[(&str, &str)]) -> Result<()> {
+    for (database, statement) in statements {
+        sql::query_in(server, database, statement).await?;
+    }
+    Ok(())
+}
+
+/// The lines of the new version's `pg_dumpall`, without the test's writer, the agents' objects and the accepted loss.
+async fn dump(programs: &Path, server: SocketAddr) -> Result<BTreeSet<String>> {
+    let output = tokio::process::Command::new(programs.join("pg_dumpall"))
+        .args([
+            "--inserts",
+            "--no-unlogged-table-data",
+            "--encoding=UTF8",
+            "--exclude-database=postgres",
+        ])
+        .arg(format!(
+            "--dbname=host={} port={} user=postgres",
+            server.ip(),
+            server.port()
+        ))
+        .output()
+        .await?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let text = String::from_utf8(output.stdout)?;
+    let is_relevant = |line: &&str| {
+        let is_statement = line.starts_with(char::is_uppercase) || line.starts_with("    ");
+        is_statement && !line.contains("pgctl")
+    };
+    let lines = text.lines().filter(is_relevant);
+    // The versions qualify columns and print membership options differently.
+    let normal = |line: &str| {
+        line.replace("total.n", "n")
+            .replace(" WITH INHERIT TRUE", "")
+            .replace(" GRANTED BY postgres", "")
+    };
+    Ok(lines.map(normal).collect())
+}
+
+fn same(before: &BTreeSet<String>, after: &BTreeSet<String>) -> Result<()> {
+    let shown = |lines: std::collections::btree_set::Difference<'_, String>| -> Vec<String> {
+        lines.map(|line| line.chars().take(200).collect()).collect()
+    };
+    let (lost, added) = (shown(before.difference(after)), shown(after.difference(before)));
+    ensure!(
+        before.len() > 30 && before == after,
+        "lost: {lost:#?}\nadded: {added:#?}"
+    );
+    Ok(())
+}
+
+async fn member_tags(scene: &Scene, name: &str) -> Result<Value> {
+    let cluster: Value = serde_json::from_str(&scene.cluster.pgctl_ok(&["list", "-o", "json"]).await?)?;
+    let mut members = cluster["members"].as_array().context("members")?.iter();
+    Ok(members
+        .find(|member| member["name"] == name)
+        .context("the member")?["tags"]
+        .clone())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let repository = place(&lab)?;
+    let shape = |cluster| before_an_upgrade(cluster, old).repository(&repository);
+    let mut scene = Scene::start(&lab, "same", shape).await?;
+    let addresses = scene.cluster.pg_addresses();
+    let first = writable(&addresses).await?;
+    run(first, BEFORE_START).await?;
+    scene.cluster.pgctl_ok(&["backup", "create"]).await?;
+    start(&scene, new, &["--replace"]).await?;
+    until_phase(&scene, "following").await?;
+
+    run(first, AFTER_START).await?;
+    let standby = scene.others[0].clone();
+    scene
+        .cluster
+        .pgctl_ok(&["config", "set", "postgres.datestyle=iso, dmy"])
+        .await?;
+    scene
+        .cluster
+        .pgctl_ok(&["member", "tag", &standby, "rack=7"])
+        .await?;
+    for node in scene.cluster.data_nodes() {
+        let mut file = std::fs::OpenOptions::new()
+            .append(true)
+            .open(node.data_dir()?.join("pg_hba.conf"))?;
+        writeln!(file, "host all late 192.0.2.0/24 reject")?;
+    }
+    let before = dump(new, first).await?;
+    let refused = scene.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
+    let reason = String::from_utf8_lossy(&refused.stderr);
+    ensure!(
+        reason.contains("NAME: \"unlogged-table:shop:public.cache\" has rows, which are not replicated\n"),
+        "{reason}"
+    );
+    let cutover = ["upgrade", "cutover", "--yes", "--accept", "unlogged-table:shop:*"];
+    scene
+        .cluster
+        .pgctl_ok(&cutover)
+        .await
+        .with_context(|| logs(&scene))?;
+    let second = writable(&addresses).await?;
+    ensure!(second.port() == first.port() + 1, "clients are at {second}");
+    same(&before, &dump(new, second).await?)?;
+    ensure!(sql::query_in(second, "shop", "TABLE doubled").await? == [[Some("4".to_owned())]]);
+
+    run(second, AFTER_CUTOVER).await?;
+    let before = dump(new, second).await?;
+    led(&scene, "rollback", "following").await?;
+    same(&before, &dump(new, writable(&addresses).await?).await?)?;
+
+    scene
+        .cluster
+        .pgctl_ok(&cutover)
+        .await
+        .with_context(|| logs(&scene))?;
+    scene
+        .cluster
+        .pgctl_ok(&["upgrade", "finish", "--yes"])
+        .await
+        .with_context(|| logs(&scene))?;
+    is_replaced(&scene).await?;
+    ensure!(member_tags(&scene, &standby).await?["rack"] == "7");
+    let config = scene.cluster.config_of(&standby);
+    let backups = scene
+        .cluster
+        .pgctl_ok(&["backup", "list", "--config", &config])
+        .await?;
+    ensure!(backups.contains("upgrade-"), "{backups}");
+
+    // The files of the nodes still name the old version.
+    for name in scene.cluster.names() {
+        scene.cluster.node_mut(&name).power_off()?;
+    }
+    for name in scene.cluster.names() {
+        scene.cluster.node_mut(&name).start().await?;
+    }
+    scene.writable_after(Mono::now()).await?;
+    let last = writable(&addresses).await?;
+    let settings = "SELECT concat_ws('; ', current_setting('work_mem'), current_setting('datestyle'), \
+                    (SELECT auth_method FROM pg_hba_file_rules WHERE user_name = '{late}'))";
+    until_value(last, settings, "77MB; ISO, DMY; reject").await?;
+    let verdict = verify(last, &scene.writer.stop().await).await?;
+    ensure!(verdict.is_clean(), "{verdict:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_plan_names_tables_that_would_break_and_the_status_names_one_that_has() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let scene = Scene::start(&lab, "named", |cluster| before_an_upgrade(cluster, old)).await?;
+    let primary = writable(&scene.cluster.pg_addresses()).await?;
+    let tables = "ALTER TABLE lab_writes REPLICA IDENTITY FULL; CREATE TABLE a (id int PRIMARY KEY);
+        CREATE TABLE fine (name varchar(9), tags text[], at tstzrange, body jsonb); ALTER TABLE fine REPLICA IDENTITY FULL;
+        CREATE SCHEMA bad; SET LOCAL search_path = bad;
+        CREATE TABLE no_index (id int PRIMARY KEY, k int NOT NULL); CREATE UNIQUE INDEX i ON no_index (k);
+        ALTER TABLE no_index REPLICA IDENTITY USING INDEX i; DROP INDEX i;
+        CREATE TABLE generated_key (n int, id int GENERATED ALWAYS AS (n + 1) STORED PRIMARY KEY);
+        CREATE DOMAIN points AS point[]; CREATE TABLE no_equality (p points); ALTER TABLE no_equality REPLICA IDENTITY FULL;
+        CREATE FUNCTION digits(a text) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT length(a)';
+        CREATE FUNCTION is_fine(a text) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN digits(a) > 0; END';
+        CREATE TABLE no_path (id int PRIMARY KEY, number text CHECK (is_fine(number)))";
+    sql::query(primary, tables).await?;
+    let refused = start(&scene, new, &["-o", "json"])
+        .await
+        .err()
+        .context("the plan must block")?;
+    let refused = format!("{refused:#}");
+    for table in ["no_index", "generated_key", "no_equality", "no_path"] {
+        ensure!(
+            refused.contains(&format!("postgres: bad.{table}: ")),
+            "{table}: {refused}"
+        );
+    }
+    sql::query(primary, "DROP SCHEMA bad CASCADE").await?;
+    start(&scene, new, &[]).await?;
+    until_phase(&scene, "following").await?;
+
+    let on_the_subscriber = |query: &str| {
+        let mut results = scene
+            .cluster
+            .data_nodes()
+            .map(|node| locally(&lab, node, primary.port() + 1, query));
+        results
+            .find_map(Result::ok)
+            .context("no new server accepts writes")
+    };
+    on_the_subscriber("INSERT INTO a VALUES (1)")?;
+    sql::query(primary, "INSERT INTO a VALUES (1)").await?;
+    let until_failing = async |failing: u8| {
+        wait_until("the status and the metrics agree", RECOVERY, || async {
+            let status = status(&scene).await?;
+            let error = status["upgrade"]["error"].as_str().context("an error field")?;
+            ensure!(error.contains("\"public.a\"") == (failing == 1), "{status}");
+            let metrics = scene.cluster.node(&scene.first).http("/metrics").await?.body;
+            let mut lines = metrics
+                .lines()
+                .filter(|line| line.starts_with("pgctl_upgrade_replication_failing{"));
+            ensure!(
+                lines.any(|line| line.ends_with(&format!(" {failing}"))),
+                "{metrics}"
+            );
+            Ok(())
+        })
+        .await
+    };
+    until_failing(1).await?;
+    on_the_subscriber("DELETE FROM a")?;
+    until_failing(0).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_converted_by_pg_upgrade_replaces_the_old_one() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let repository = place(&lab)?;
+    let shape = |cluster| before_an_upgrade(cluster, old).repository(&repository);
+    let scene = Scene::start(&lab, "converted", shape).await?;
+    start(&scene, new, &["--replace", "--pg-upgrade"]).await?;
+    until_phase(&scene, "ready").await?;
+    scene
+        .cluster
+        .pgctl_ok(&["config", "set", "postgres.work_mem=77MB"])
+        .await?;
+    led(&scene, "cutover", "switched").await?;
+    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
+    scene
+        .cluster
+        .pgctl_ok(&["upgrade", "finish", "--yes"])
+        .await
+        .with_context(|| logs(&scene))?;
+    is_replaced(&scene).await?;
+    let last = writable(&scene.cluster.pg_addresses()).await?;
+    ensure!(sql::value(last, "SHOW work_mem").await? == "77MB");
+    let verdict = verify(last, &scene.writer.stop().await).await?;
+    ensure!(verdict.is_clean(), "{verdict:?}");
+    Ok(())
+}
