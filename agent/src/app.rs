@@ -1,6 +1,8 @@
 //! The one place that puts the rooms together.
 
 mod fences;
+mod major_upgrade;
+mod state_dir;
 
 use crate::config::{NodeConfig, Postgres};
 use crate::credentials::{keep_in_step, trust};
@@ -9,14 +11,14 @@ use crate::driver::node::{Guards, Node, Start};
 use crate::driver::supervision::SupervisionService;
 use crate::driver::{
     Clock, DriverDevices, DriverOverview, DriverServer, announce, certificate, follow_state, node_loop, note,
-    passwords, publisher, reporter, take_up_restored, upgrading, watchman,
+    passwords, publisher, reporter, take_up_restored, watchman,
 };
 use crate::guard_command::kill_by;
 use crate::lease::{self, Fences, Lease};
 use crate::neighbours::{Hooks, PoolerNews, Poolers};
 use crate::server_config::{credentials, member, names_of_server, server_config};
 use crate::stopping::{self, EndsWith, Stoppable, consensus_failed, ended_without_a_word, give_up};
-use crate::upgrade::{NodeFile, Replaced, UpgradeService, Upgrades, forward_ports};
+use crate::upgrade::{NodeFile, Replaced, UpgradeService, Upgrades};
 use crate::{endpoints, incarnation, notify, telemetry};
 use agent_api::control::ControlService;
 use agent_api::http::{HttpLimits, HttpServer};
@@ -41,8 +43,6 @@ use proto::archive::archive_server::ArchiveServer;
 use proto::control::control_server::ControlServer;
 use proto::supervision::supervision_server::SupervisionServer;
 use std::net::TcpListener;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -56,12 +56,9 @@ use trust::Door;
 /// # Errors
 /// What kept it from starting, or made it stop, and what to do about it.
 pub fn run(file: &NodeFile) -> anyhow::Result<()> {
-    let ends_with = match file.beside {
-        Some(_) => EndsWith::StandardInput,
-        None => EndsWith::Signals,
-    };
+    let ends_with = major_upgrade::ends_with(file);
     let config = &file.config;
-    make_state_dir(&config.node.state_dir)?;
+    state_dir::create(&config.node.state_dir)?;
     let incarnation = incarnation::next(&config.node.state_dir).with_context(|| {
         format!(
             "could not update the incarnation file in directory \"{}\"",
@@ -217,7 +214,17 @@ impl Agent<'_> {
             archive,
             Arc::clone(&consensus),
         )));
-        let node = self.start_driver(clock, consensus, lease, server, guards, health, &stop, &mut tasks);
+        let node = self.start_driver(
+            clock,
+            consensus,
+            lease,
+            server,
+            guards,
+            restores.clone(),
+            health,
+            &stop,
+            &mut tasks,
+        );
         // Set once, here.
         let _ = running.node.set(node.clone());
         let told = restores
@@ -238,10 +245,6 @@ impl Agent<'_> {
         if let Some(told) = told {
             // Set once, here.
             let _ = node.archive.set(told);
-        }
-        if let Some(restores) = restores {
-            take_up_restored(&node, restores.as_ref());
-            let _ = node.restores.set(restores);
         }
         watchman::start(&node, stop.clone())
             .context("could not start the health probe threads (check the thread limit)")?;
@@ -316,23 +319,7 @@ impl Agent<'_> {
         let _ = node
             .hooks
             .set(Hooks::start(self.config.hooks.clone(), node.consensus.clone()));
-        run_task(
-            tasks,
-            upgrading::run_hooks_when_clients_move(node.clone(), stop.clone()),
-        );
-        if self.file.beside.is_some() {
-            run_task(
-                tasks,
-                upgrading::follow_old_configuration(node.clone(), stop.clone()),
-            );
-        } else {
-            let reporting = node.clone();
-            let report = move |error| reporting.report_effect(Effect::ForwardedPorts, error);
-            run_task(
-                tasks,
-                forward_ports(self.file.clone(), node.consensus.clone(), report, stop.clone()),
-            );
-        }
+        major_upgrade::run_effects(self.file, node, stop, tasks);
         if let Some(addresses) = self
             .config
             .addresses
@@ -516,6 +503,7 @@ impl Agent<'_> {
         lease: Lease,
         server: Option<(Instance, Fencer)>,
         guards: Guards,
+        restores: Option<Arc<Archive>>,
         health: watch::Sender<Arc<HealthSnapshot>>,
         stop: &watch::Receiver<bool>,
         tasks: &mut JoinSet<anyhow::Result<()>>,
@@ -540,6 +528,11 @@ impl Agent<'_> {
             .is_some_and(|postgres| postgres.adopt_running)
         {
             node.keep_running();
+        }
+        // Before the first decision, which would otherwise assume that there is no repository.
+        if let Some(restores) = restores {
+            take_up_restored(&node, restores.as_ref());
+            let _ = node.restores.set(restores);
         }
         let name = self.config.node.name.clone();
         run_task(tasks, follow_state(node.clone(), stop.clone()));
@@ -600,17 +593,4 @@ fn run_task(tasks: &mut JoinSet<anyhow::Result<()>>, task: impl Future<Output = 
         task.await;
         Ok(())
     });
-}
-
-fn make_state_dir(path: &Path) -> anyhow::Result<()> {
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .with_context(|| {
-            format!(
-                "could not create node.state_dir \"{}\" (check the permissions of its parent directory)",
-                path.display()
-            )
-        })
 }

@@ -4,6 +4,7 @@
 use crate::driver::node::Node;
 use crate::{driver, notify};
 use agent_core::view::WatchdogState;
+use agent_fencing::kernel_lease::{Gate, Place};
 use agent_ports::service_manager;
 use agent_postgres::Instance;
 use std::sync::{Arc, OnceLock};
@@ -123,5 +124,14 @@ pub async fn give_up(node: &Node) {
     let patience = tokio::time::Instant::now() + Duration::from_secs(1);
     while armed() && tokio::time::Instant::now() < patience {
         tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// For a server that has stopped for good. Its expired lease would block the next server on that port.
+pub(crate) fn remove_kernel_lease(listen: std::net::SocketAddr, state_dir: &std::path::Path) {
+    if let Ok(Some(gate)) = Gate::find(Place::new(listen, state_dir), Box::new(crate::lease::clock::read))
+        && let Err(error) = gate.remove()
+    {
+        tracing::warn!(%error, "could not remove the kernel lease of a stopped server");
     }
 }

@@ -130,6 +130,12 @@ groups:
         annotations:
           summary: "The agent on {{ $labels.name }} accepts all requests without authentication"
           action: "Enable authentication as described in docs/security.md."
+      - alert: PgctlDamageFound
+        expr: delta(pgctl_archive_damage_found[1h]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.name }} has found damaged WAL or data pages"
+          action: "Run `pgctl events`, and see docs/backup-verification.md."
       - alert: PgctlUpgradeAtRisk
         expr: pgctl_upgrade_replication_failing == 1 or pgctl_upgrade_rollback_possible == 0
         for: 5m

@@ -3,7 +3,7 @@
 use super::placement::{Placement, placement};
 use super::sight::Sight;
 use agent_core::time::WallTime;
-use repository::{Catalogue, Error, Hole, Inventory, Line, Repository, Segment, inventory};
+use repository::{Catalogue, Error, Hole, Inventory, Line, Repository, Segment, inventory, inventory_for};
 
 /// Nodes archive their oldest WAL first: once something later has been there for so long, nobody has what is missing; ms.
 const PASSED_BY_MS: i64 = 1_800_000;
@@ -23,7 +23,7 @@ pub(super) enum Awaited {
     Never(String),
 }
 
-/// Looks at every repository: each is listed.
+/// Looks at every repository. Only a gap that lasts makes it list all WAL, in search of later segments.
 pub(super) async fn look(
     repositories: &[Repository],
     line: &Line,
@@ -33,7 +33,13 @@ pub(super) async fn look(
 ) -> Result<Awaited, Error> {
     let mut found = Awaited::There;
     for repository in repositories {
-        let there = inventory(repository, line).await?;
+        let mut there = inventory_for(repository, line, entry).await?;
+        let waited_ms = i64::try_from(now.0)
+            .unwrap_or(i64::MAX)
+            .saturating_sub(entry.ended_ms);
+        if waited_ms >= PASSED_BY_MS && !entry.lacks(&there).is_empty() {
+            there = inventory(repository, line).await?;
+        }
         let Some(hole) = entry.lacks(&there).into_iter().next() else {
             continue;
         };

@@ -2,6 +2,7 @@
 
 use super::Archive;
 use super::awaited_wal::{self, Awaited};
+use super::damaged_pages;
 use super::increments::{self, Base, Extent};
 use agent_core::cluster::{DutyKind, ProcedureKind, WorkUnit};
 use agent_core::units::Size;
@@ -27,6 +28,9 @@ const LOOK_SOONEST: Duration = Duration::from_millis(200);
 /// A look lists the repository: each one is as long after the last as there were, up to the longest.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const LOOK_LONGEST: Duration = Duration::from_secs(10);
+
+/// How long a backup waits for an unavailable object store.
+const OUTAGE: Duration = Duration::from_secs(900);
 
 /// The backup that is under way or was last.
 #[derive(Default)]
@@ -95,6 +99,7 @@ pub(super) async fn claimed(
         begun: Instant::now(),
         extent: claimed.extent.clone(),
         full_because: OnceLock::new(),
+        warnings: OnceLock::new(),
         claimed: Some(claimed),
     };
     let outcome = job.run(max_rate_kb).await;
@@ -142,6 +147,7 @@ pub(super) fn begin(
                 false => Extent::Full(None),
             },
             full_because: OnceLock::new(),
+            warnings: OnceLock::new(),
             claimed: None,
         };
         let outcome = job.run(max_rate_kb).await;
@@ -158,6 +164,7 @@ struct Job {
     extent: Extent,
     /// Why everything was copied, where an increment could have been expected.
     full_because: OnceLock<String>,
+    warnings: OnceLock<Vec<String>>,
     /// `None` for one that an operator asked for.
     claimed: Option<Claimed>,
 }
@@ -225,9 +232,16 @@ impl Job {
         line: &Line,
         entry: &Catalogue,
     ) -> Result<Awaited, String> {
-        let sight = (self.archive.sight)();
-        let looked = awaited_wal::look(repositories, line, entry, &sight, stamp()).await;
-        looked.map_err(|error| error.to_string())
+        let begun = Instant::now();
+        loop {
+            let sight = (self.archive.sight)();
+            match awaited_wal::look(repositories, line, entry, &sight, stamp()).await {
+                Err(error) if error.is_outage() && begun.elapsed() < OUTAGE => {
+                    tokio::time::sleep(LOOK_LONGEST).await
+                }
+                looked => return looked.map_err(|error| error.to_string()),
+            }
+        }
     }
 
     async fn copy(
@@ -257,6 +271,7 @@ impl Job {
         let mut writer = BackupWriter::begin(repositories, facts)
             .await
             .map_err(|error| error.to_string())?;
+        writer.tolerate_outages(OUTAGE);
         let (mut stream, mut next) = self.begin_copy(max_rate_kb, base, standby).await?;
         let (mut told, mut received) = (Instant::now(), 0);
         while let Some(piece) = next {
@@ -278,6 +293,17 @@ impl Job {
             }
             next = stream.next().await?;
         }
+        let warnings =
+            damaged_pages::describe(self.archive.source.as_ref(), stream.checksum_failures()).await;
+        if let Some(first) = warnings.first() {
+            let text = format!(
+                "{}: backup \"{}\" contains damaged pages: {first}",
+                self.archive.config.node, self.id
+            );
+            self.archive.pusher.report_damage("data-damaged", text);
+            writer.mark_damaged();
+        }
+        self.warnings.get_or_init(|| warnings);
         if let Some(claimed) = &self.claimed {
             (claimed.seal)().await?;
         }
@@ -393,8 +419,13 @@ impl Job {
         let mut switched = false;
         let mut pause = LOOK_AGAIN;
         let mut archived = self.archive.pusher.archived();
+        let mut count = *archived.borrow();
         loop {
-            archived.borrow_and_update();
+            // An earlier backlog is not among the segments that are listed.
+            if *archived.borrow() != count {
+                advanced = Instant::now();
+            }
+            count = *archived.borrow_and_update();
             let (repository, hole) = match self.look(repositories, line, entry).await? {
                 Awaited::There => return Ok(()),
                 Awaited::Missing {
@@ -501,6 +532,7 @@ impl Job {
                     bytes: entry.bytes,
                     stored_bytes: entry.stored_bytes,
                     parent: entry.parent.unwrap_or_default(),
+                    warnings: self.warnings.get().cloned().unwrap_or_default(),
                 });
             }
             Err(error) => {

@@ -6,6 +6,7 @@ use agent_core::cluster::Command;
 use agent_core::units::Span;
 use agent_ports::Consensus;
 use repository::{Error, Stored, WalName};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,9 +20,11 @@ pub(super) struct Tally {
     pub already_there: u64,
     pub failed: u64,
     pub quarantined: u64,
+    /// Damaged WAL segments, and backups with damaged pages.
+    pub damaged: u64,
     pub given_up: u64,
-    /// What lay damaged in a repository and was put right: for people, until they were told.
-    pub mended: Vec<String>,
+    /// The kinds and texts of events that are not recorded yet.
+    pub events: Vec<(&'static str, String)>,
     /// The name, and when, ms since 1970.
     pub last_archived: Option<(String, u64)>,
     pub last_error: Option<(String, u64)>,
@@ -30,7 +33,7 @@ pub(super) struct Tally {
 impl Tally {
     pub(super) fn archived(&mut self, name: WalName, stored: Stored, now_ms: u64) {
         self.archived += 1;
-        self.already_there += u64::from(stored == Stored::Already);
+        self.already_there += u64::from(matches!(stored, Stored::Already | Stored::Superseded(_)));
         self.last_archived = Some((name.to_string(), now_ms));
     }
 
@@ -46,24 +49,26 @@ impl Tally {
     }
 }
 
-/// Tells the cluster of what was put right in a repository, for as long as the archive is there.
+/// Records damage and repairs as events, for as long as the archive is there.
 pub(super) async fn tell_of_mending(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
     loop {
         let Some(archive) = archive.upgrade() else { return };
-        let mended = archive.pusher.take_mended();
-        if let Some(first) = mended.first() {
-            let more = mended.len() - 1;
-            let text = match more {
-                0 => first.clone(),
-                _ => format!("{first} (and {more} more)"),
+        let mut by_kind: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for (kind, text) in archive.pusher.take_events() {
+            by_kind.entry(kind).or_default().push(text);
+        }
+        for (kind, texts) in by_kind {
+            let text = match texts.as_slice() {
+                [first, more @ ..] if !more.is_empty() => format!("{first} (and {} more)", more.len()),
+                one => one.concat(),
             };
             let note = |at| Command::Note {
-                kind: "wal-mended".to_owned(),
-                text,
+                kind: kind.to_owned(),
+                text: text.clone(),
                 at,
             };
             if !propose(&consensus, note).await {
-                archive.pusher.give_back_mended(mended);
+                archive.pusher.record(kind, text);
             }
         }
         drop(archive);

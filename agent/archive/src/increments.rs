@@ -103,7 +103,7 @@ fn fitting(
 ) -> Vec<Catalogue> {
     let whole = complete(entries, there).into_iter();
     whole
-        .filter(|entry| entry.timeline == timeline && !going.contains_key(&entry.id))
+        .filter(|entry| entry.timeline == timeline && !entry.damaged_pages && !going.contains_key(&entry.id))
         .cloned()
         .collect()
 }
@@ -137,6 +137,7 @@ pub(super) mod tests {
             manifest_hash: String::new(),
             parent: None,
             tablespaces: Vec::new(),
+            damaged_pages: false,
         }
     }
 

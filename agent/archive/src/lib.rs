@@ -38,6 +38,7 @@ mod awaited_wal;
 mod backups;
 mod command;
 mod counters;
+mod damaged_pages;
 mod discarded_wal;
 mod drill;
 mod drill_choice;

@@ -4,14 +4,16 @@ use super::ArchiveConfig;
 use super::counters::{PushError, Tally};
 use super::discarded_wal::Ledger;
 use super::placement::{Placement, placement};
-use super::ready::ready;
+use super::ready::{Backlog, ready};
 use super::repositories::Doors;
 use super::sight::Sight;
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::BackupSource;
 use agent_ports::wall_time::{now, stamp};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
-use repository::{Error, Line, Repository, Source, Stored, WalFileContent, WalName, show_time};
+use repository::{
+    Damage, Error, Fault, Line, Repository, Source, Stored, WalFileContent, WalName, show_time,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -42,6 +44,7 @@ pub(super) struct Pusher {
     /// The primary has archived lately, so that it pays to let it go first.
     patient: AtomicBool,
     ledger: Ledger,
+    backlog: Mutex<Backlog>,
     /// Memory of segments that are archived, for the next ones: to get it anew each time is a tenth of the work. There is none
     /// while nothing waits.
     spare: Mutex<Vec<Vec<u8>>>,
@@ -76,6 +79,7 @@ impl Pusher {
             doors,
             sight,
             ahead: Mutex::default(),
+            backlog: Mutex::default(),
             tally: Mutex::default(),
             patient: AtomicBool::new(true),
             spare: Mutex::default(),
@@ -94,14 +98,20 @@ impl Pusher {
         self.archived.subscribe()
     }
 
-    /// What was put right and nobody was told of; from now on it counts as told.
-    pub(super) fn take_mended(&self) -> Vec<String> {
-        std::mem::take(&mut self.lock_tally().mended)
+    pub(super) fn take_events(&self) -> Vec<(&'static str, String)> {
+        std::mem::take(&mut self.lock_tally().events)
     }
 
-    /// It could not be told yet.
-    pub(super) fn give_back_mended(&self, untold: Vec<String>) {
-        self.lock_tally().mended.extend(untold);
+    /// Queues a cluster event.
+    pub(super) fn record(&self, kind: &'static str, text: String) {
+        self.lock_tally().events.push((kind, text));
+    }
+
+    /// Logs damage, records it as an event, and counts it for the alert.
+    pub(super) fn report_damage(&self, kind: &'static str, text: String) {
+        tracing::error!("{text}");
+        self.lock_tally().damaged += 1;
+        self.record(kind, text);
     }
 
     pub(super) fn tally(&self) -> Tally {
@@ -126,9 +136,13 @@ impl Pusher {
         let name = name.and_then(WalName::parse);
         let name = name.ok_or_else(|| Arc::new(PushError::Name(path.to_owned())))?;
         let pushing = self.take_or_begin(name);
-        self.look_ahead(name);
+        let (next, segments) = {
+            let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+            backlog.after(&self.config.data_dir, name, AHEAD)
+        };
+        self.look_ahead(&next);
         let hurry = self.source.identity().is_some_and(|(_, stopping)| stopping);
-        let too_much = self.too_much_waits();
+        let too_much = self.too_much_waits(segments);
         let outcome = if hurry {
             let bounded = tokio::time::timeout(IN_A_HURRY, pushing).await;
             bounded.unwrap_or_else(|_| {
@@ -177,15 +191,10 @@ impl Pusher {
     }
 
     /// Whether more waits than the cluster's settings allow.
-    fn too_much_waits(&self) -> bool {
+    fn too_much_waits(&self, segments: usize) -> bool {
         let most = (self.sight)().queue_max;
-        if most == 0 {
-            return false;
-        }
-        let waiting = ready(&self.config.data_dir);
-        let segments = waiting.iter().filter(|it| matches!(it.name, WalName::Segment(_)));
         let bytes = self.source.segment_bytes().unwrap_or(0);
-        (segments.count() as u64).saturating_mul(bytes) > most
+        most > 0 && (segments as u64).saturating_mul(bytes) > most
     }
 
     /// Lets go of a segment that cannot be archived; whether it does. Only what a store does not take: what is not right
@@ -277,20 +286,11 @@ impl Pusher {
         outcome.boxed().shared()
     }
 
-    /// Begins with the files that the server will ask for after `name`.
-    fn look_ahead(self: &Arc<Self>, name: WalName) {
-        let waiting = ready(&self.config.data_dir);
-        let position = waiting.iter().position(|ready| ready.name == name);
-        let next: Vec<WalName> = waiting
-            .iter()
-            .skip(position.map_or(0, |at| at + 1))
-            .map(|ready| ready.name)
-            .filter(|next| *next != name)
-            .take(AHEAD)
-            .collect();
+    /// Begins with the files that the server will ask for next.
+    fn look_ahead(self: &Arc<Self>, next: &[WalName]) {
         let mut ahead = self.lock_ahead();
         ahead.retain(|known, _| next.iter().any(|next| next.to_string() == *known));
-        for name in next {
+        for &name in next {
             ahead.entry(name.to_string()).or_insert_with(|| Ahead {
                 stamp: self.stamp(name),
                 pushing: self.begin(name),
@@ -328,10 +328,11 @@ impl Pusher {
                     name: name.to_string(),
                     error,
                 })?;
-            Ok::<_, PushError>(WalFileContent::check(name, system_id, content)?)
+            let file = WalFileContent::check(name, system_id, content)?;
+            Ok::<_, PushError>((file.damage(), file))
         });
-        let file = reading.await.map_err(|_| PushError::GivenUp)??;
-        let stored = self.put(name, &file, system_id, without).await;
+        let (damage, file) = reading.await.map_err(|_| PushError::GivenUp)??;
+        let stored = self.put(name, &file, damage, system_id, without).await;
         if let Some(memory) = file.into_memory() {
             let mut spare = self.lock_spare();
             if spare.len() <= AHEAD {
@@ -345,6 +346,7 @@ impl Pusher {
         self: &Arc<Self>,
         name: WalName,
         file: &WalFileContent,
+        damage: Option<Damage>,
         system_id: SystemId,
         without: &BTreeSet<String>,
     ) -> Result<Stored, PushError> {
@@ -399,8 +401,14 @@ impl Pusher {
                         "{node}: repaired damaged WAL file \"{name}\" in repository \"{repository}\"; the \
                          damaged copy is in quarantine/{node}"
                     );
-                    tracing::warn!(file = %name, repository, "{text}");
-                    self.lock_tally().mended.push(text);
+                    self.report_damage("wal-mended", text);
+                }
+                Ok(Stored::Superseded(damage)) => {
+                    let (repository, node) = (repository.name(), &self.config.node);
+                    let text = format!(
+                        "{node}: {damage}; repository \"{repository}\" has an intact copy of \"{name}\""
+                    );
+                    self.report_damage("wal-damaged", text);
                 }
                 Err(error @ Error::Different { .. }) => {
                     tracing::error!(%error, "WAL file differs from the archived copy");
@@ -408,6 +416,17 @@ impl Pusher {
                 }
                 Err(error) => trouble = trouble.or(Some(error)),
             }
+        }
+        // A standby also archives the incomplete last segment of a timeline.
+        let is_damage =
+            |damage: &Damage| !source.diverged && (sight.holds || damage.fault == Fault::Checksum);
+        if let (Stored::Written(_), Some(damage)) = (outcome, damage.filter(is_damage)) {
+            let node = &self.config.node;
+            let text = format!(
+                "{node}: {damage}; archived \"{name}\" anyway, and a node with an intact copy will replace it. \
+                 Check this node's disk, and take a new backup."
+            );
+            self.report_damage("wal-damaged", text);
         }
         match trouble {
             Some(error) => Err(error.into()),

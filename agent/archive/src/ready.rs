@@ -1,6 +1,7 @@
 //! Which files the server waits to have archived.
 
 use repository::WalName;
+use std::collections::VecDeque;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -27,8 +28,40 @@ pub(super) fn ready(data_dir: &Path) -> Vec<Ready> {
             Some(Ready { name, since })
         })
         .collect();
-    found.sort_by_key(|ready| order(ready.name));
+    found.sort_by_cached_key(|ready| order(ready.name));
     found
+}
+
+/// The files that wait. A long list is reused, so that draining it takes linear time.
+#[derive(Default)]
+pub(super) struct Backlog {
+    waiting: VecDeque<WalName>,
+    segments: usize,
+    /// How many more requests are answered from this list.
+    uses: usize,
+}
+
+impl Backlog {
+    /// The `most` files that follow `name`, and the number of waiting segments. Only the newest files can be missing.
+    pub fn after(&mut self, data_dir: &Path, name: WalName, most: usize) -> (Vec<WalName>, usize) {
+        let is_segment = |name: &WalName| matches!(name, WalName::Segment(_));
+        if self.uses > 0 && self.waiting.get(1) == Some(&name) {
+            self.uses -= 1;
+            self.segments -= self
+                .waiting
+                .pop_front()
+                .iter()
+                .filter(|it| is_segment(it))
+                .count();
+        } else {
+            self.waiting = ready(data_dir).into_iter().map(|it| it.name).collect();
+            self.segments = self.waiting.iter().filter(|it| is_segment(it)).count();
+            self.uses = self.waiting.len() / 64;
+        }
+        let position = self.waiting.iter().position(|it| *it == name);
+        let next = self.waiting.iter().skip(position.map_or(0, |at| at + 1));
+        (next.take(most).copied().collect(), self.segments)
+    }
 }
 
 fn order(name: WalName) -> (bool, String) {
@@ -47,6 +80,25 @@ pub(super) fn oldest(waiting: &[Ready], now: SystemTime) -> Option<(WalName, Dur
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_backlog_is_not_listed_for_every_file() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let status = folder.path().join("pg_wal/archive_status");
+        std::fs::create_dir_all(&status).expect("a folder");
+        let name =
+            |number: usize| WalName::parse(&format!("0000000100000000{number:08X}")).expect("a segment");
+        let marker = |number| status.join(format!("{}.ready", name(number)));
+        (0..200).for_each(|number| std::fs::write(marker(number), "").expect("a file"));
+        let (mut backlog, mut reused) = (Backlog::default(), 0);
+        for number in 0..199 {
+            reused += usize::from(backlog.uses > 0);
+            let found = backlog.after(folder.path(), name(number), 1);
+            assert_eq!(found, (vec![name(number + 1)], 200 - number));
+            std::fs::remove_file(marker(number)).expect("it exists");
+        }
+        assert!(reused > 60, "{reused}");
+    }
 
     #[test]
     fn what_waits_is_listed_as_the_server_will_ask_for_it() {

@@ -6,25 +6,20 @@ use repository::{inventory, readable_backups};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-/// How often it is looked.
+/// The shortest time between two reports.
 const EVERY: Duration = Duration::from_secs(1);
-/// How often a repository is searched for holes: that lists all of it.
+/// The same between two searches for gaps, each of which lists all WAL.
 const HOLES_EVERY: Duration = Duration::from_secs(900);
 
-/// Tells, for as long as the archive is there.
+/// Reports for as long as the archive exists. A long listing is repeated less often, so its share of the time is bounded.
 pub(super) async fn run(archive: Weak<Archive>) {
-    let mut searched: Option<Instant> = None;
-    loop {
-        let Some(archive) = archive.upgrade() else { return };
-        let data_dir = archive.config.data_dir.clone();
-        let listed = tokio::task::spawn_blocking(move || ready::ready(&data_dir)).await;
-        let holds = (archive.sight)().holds;
-        let mut missing = None;
-        if holds && searched.is_none_or(|at| at.elapsed() >= HOLES_EVERY) {
-            searched = Some(Instant::now());
-            missing = missing_segments(&archive).await;
-        }
-        if let Ok(waiting) = listed {
+    tokio::join!(report_backlog(archive.clone()), report_gaps(archive));
+}
+
+async fn report_backlog(archive: Weak<Archive>) {
+    while let Some(archive) = archive.upgrade() {
+        let (data_dir, begun) = (archive.config.data_dir.clone(), Instant::now());
+        if let Ok(waiting) = tokio::task::spawn_blocking(move || ready::ready(&data_dir)).await {
             let oldest = ready::oldest(&waiting, now());
             let tally = archive.pusher.tally();
             archive.reports.send_modify(|report| {
@@ -34,16 +29,31 @@ pub(super) async fn run(archive: Weak<Archive>) {
                 report.archived = tally.archived;
                 report.failed = tally.failed;
                 report.quarantined = tally.quarantined;
+                report.damaged = tally.damaged;
                 report.given_up = tally.given_up;
-                if !holds {
-                    report.missing_segments = None;
-                } else if missing.is_some() {
-                    report.missing_segments = missing;
-                }
             });
         }
-        if !holds {
-            searched = None;
+        drop(archive);
+        tokio::time::sleep((10 * begun.elapsed()).clamp(EVERY, 10 * EVERY)).await;
+    }
+}
+
+async fn report_gaps(archive: Weak<Archive>) {
+    let mut due = None;
+    while let Some(archive) = archive.upgrade() {
+        if !(archive.sight)().holds {
+            due = None;
+            archive
+                .reports
+                .send_if_modified(|report| report.missing_segments.take().is_some());
+        } else if due.is_none_or(|due| Instant::now() >= due) {
+            let begun = Instant::now();
+            if let Some(missing) = missing_segments(&archive).await {
+                archive
+                    .reports
+                    .send_modify(|report| report.missing_segments = Some(missing));
+            }
+            due = Some(Instant::now() + HOLES_EVERY.max(200 * begun.elapsed()));
         }
         drop(archive);
         tokio::time::sleep(EVERY).await;

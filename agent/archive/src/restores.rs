@@ -6,7 +6,7 @@ use agent_core::decide::node::BackupSight;
 use agent_core::pg::SystemId;
 use agent_ports::{OpenOrder, PlaceTablespace, PlannedRestore, Restores};
 use futures::future::{BoxFuture, FutureExt};
-use repository::{Catalogue, Line, Placed, Repository, backups, inventory, restore_into};
+use repository::{Catalogue, Line, Placed, Repository, backups, chain, inventory_for, restore_into};
 use std::path::PathBuf;
 
 impl Archive {
@@ -85,17 +85,29 @@ async fn complete(repository: &Repository, line: &Line, major: u32) -> Result<Op
     let entries = backups(repository, line)
         .await
         .map_err(|error| error.to_string())?;
-    if entries.is_empty() {
+    let fit = |entry: &&Catalogue| {
+        entry.server_version / 10_000 == major && !entry.damaged_pages && chain(&entries, &entry.id).is_some()
+    };
+    let mut candidates: Vec<&Catalogue> = entries.iter().rev().filter(fit).collect();
+    let Some(newest) = candidates.first() else {
         return Ok(None);
+    };
+    let failed = |error: repository::Error| error.to_string();
+    let mut there = inventory_for(repository, line, newest).await.map_err(failed)?;
+    let timeline = there.newest_timeline();
+    candidates.sort_by_key(|entry| timeline.is_some_and(|newest| !entry.reaches(&there, newest)));
+    for entry in candidates {
+        if !entry.lacks(&there).is_empty() {
+            there
+                .add_segments_of(repository, line, entry)
+                .await
+                .map_err(failed)?;
+        }
+        if entry.lacks(&there).is_empty() {
+            return Ok(Some(entry.clone()));
+        }
     }
-    let there = inventory(repository, line)
-        .await
-        .map_err(|error| error.to_string())?;
-    let newest = there.newest_timeline();
-    let is_left = |entry: &Catalogue| newest.is_some_and(|newest| !entry.reaches(&there, newest));
-    let fit = repository::complete(&entries, &there).into_iter().rev();
-    let fit = fit.filter(|entry| entry.server_version / 10_000 == major);
-    Ok(fit.min_by_key(|entry| is_left(entry)).cloned())
+    Ok(None)
 }
 
 /// A restore begins in an empty folder.

@@ -288,6 +288,9 @@ pub struct ArchiveReport {
     /// Segments that were given up because the queue was too long, since the agent started.
     #[serde(default)]
     pub given_up: u64,
+    /// Damaged WAL segments, and backups with damaged pages, since the agent started.
+    #[serde(default)]
+    pub damaged: u64,
     /// Segments missing in a repository, at the last look; only the primary's node looks.
     pub missing_segments: Option<u64>,
     /// The claimed duties that it is at.

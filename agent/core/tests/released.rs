@@ -39,11 +39,12 @@ const LATER_VARIANTS: [&str; 15] = [
 
 /// Fields that are written at level 0 as well. They stand in reports alone, of which older agents ignore what they do not know, and
 /// nobody needs them of an older agent.
-const ALWAYS_WRITTEN: [&str; 3] = [
+const ALWAYS_WRITTEN: [&str; 4] = [
     // How an agent says that it understands more.
     "NodeReport.level",
     // For people alone.
     "NodeReport.open_port",
+    "ArchiveReport.damaged",
     // Makes a server that was promoted by hand known earlier; without it, its next checkpoint does.
     "ControlFile.min_recovery_timeline",
 ];

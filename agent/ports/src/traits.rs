@@ -175,6 +175,10 @@ pub trait BackupSource: Send + Sync + 'static {
     fn superuser(&self) -> &str {
         "postgres"
     }
+    /// The relation and database of a file such as `base/5/16384.1`, for messages.
+    fn relation_of<'a>(&'a self, _file: &'a str) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async { None })
+    }
     /// Bytes of a WAL segment, by the control file.
     fn segment_bytes(&self) -> Option<u64>;
 }
@@ -311,6 +315,10 @@ pub struct SourceFacts {
 
 /// An archive in the making. Dropping it ends whoever makes it.
 pub trait ArchiveStream: Send {
+    /// Once all bytes have come: the server's warnings about pages with incorrect checksums.
+    fn checksum_failures(&mut self) -> Vec<String> {
+        Vec::new()
+    }
     /// The next bytes; `None` once all of it has come. An error says why it was not all.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;
 }

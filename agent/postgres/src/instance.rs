@@ -18,7 +18,7 @@ use agent_core::pg::{ControlFile, TimelineHistory, TimelineId};
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
@@ -48,6 +48,7 @@ struct Inner {
     refused: Refused,
     copies: Copies,
     trials: Trials,
+    last_copy_was_damaged: AtomicBool,
     old_server: std::sync::OnceLock<crate::OldServer>,
 }
 
@@ -98,6 +99,7 @@ impl Instance {
                 refused: Refused::default(),
                 copies: Copies::default(),
                 trials: Trials::default(),
+                last_copy_was_damaged: AtomicBool::default(),
                 old_server: std::sync::OnceLock::new(),
                 config,
             }),
@@ -174,6 +176,10 @@ impl Instance {
     /// Makes this the new server of a major upgrade, which takes its configuration from `old`. Only the first call counts.
     pub fn succeed(&self, old: crate::OldServer) {
         self.inner.old_server.get_or_init(|| old);
+    }
+
+    pub(crate) fn last_copy_was_damaged(&self) -> &AtomicBool {
+        &self.inner.last_copy_was_damaged
     }
 
     pub(crate) fn old_server(&self) -> Option<&crate::OldServer> {

@@ -28,7 +28,7 @@ pub use config::{
 };
 pub use configuration::check::refused_settings;
 pub use configuration::conf_text::{quote_name, sql_literal, write_conninfo};
-pub use configuration::hba::UPGRADE_ROLE;
+pub use configuration::hba::{PREVIEW_MARK, UPGRADE_ROLE};
 pub use data_directory::volumes::reject_empty_mount_point;
 pub use error::PgError;
 pub use instance::Instance;

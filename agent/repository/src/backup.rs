@@ -12,11 +12,13 @@ use agent_core::units::Size;
 use serde::Deserialize;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::JoinHandle;
 
 /// Bytes of one part before compression. A writer holds at most `IN_FLIGHT + 1` of them, and their compressed forms.
 const PART: usize = 16 << 20;
 const IN_FLIGHT: usize = 3;
+const RETRY_AFTER: Duration = Duration::from_secs(3);
 const MANIFEST: &str = "backup_manifest";
 
 /// What is known before the first byte.
@@ -56,6 +58,8 @@ pub struct BackupWriter {
     bytes: u64,
     walker: Walker,
     manifest: ManifestCatcher,
+    outage: Duration,
+    damaged_pages: bool,
 }
 
 impl BackupWriter {
@@ -79,7 +83,19 @@ impl BackupWriter {
             bytes: 0,
             walker: Walker::default(),
             manifest: ManifestCatcher::default(),
+            outage: Duration::ZERO,
+            damaged_pages: false,
         })
+    }
+
+    /// Repeats each write for up to `outage` while an object store is unavailable. The server waits meanwhile.
+    pub fn tolerate_outages(&mut self, outage: Duration) {
+        self.outage = outage;
+    }
+
+    /// Records in the catalog entry that the server has found incorrect page checksums.
+    pub fn mark_damaged(&mut self) {
+        self.damaged_pages = true;
     }
 
     /// How far it has come.
@@ -144,14 +160,15 @@ impl BackupWriter {
             manifest_hash,
             parent: self.facts.parent.clone(),
             tablespaces: self.manifest.tablespaces.all(),
+            damaged_pages: self.damaged_pages,
         };
         self.keep_manifest().await?;
         let json = serde_json::to_vec_pretty(&entry).map_err(|error| self.refused(error.to_string()))?;
         for repository in self.repositories.iter() {
             let key = self.facts.line.backup(&entry.id);
-            repository
-                .create_own(key.clone(), Kind::Backup, &entry.id, json.clone(), hash(&json))
-                .await?;
+            let create =
+                || repository.create_own(key.clone(), Kind::Backup, &entry.id, json.clone(), hash(&json));
+            persistently(repository, self.outage, create).await?;
             if let Some(lost) = self.lost_meanwhile(repository, &entry).await? {
                 repository.delete(&key).await?;
                 return Err(self.refused(lost));
@@ -164,11 +181,17 @@ impl BackupWriter {
     async fn keep_manifest(&mut self) -> Result<(), Error> {
         let manifest = Arc::new(std::mem::take(&mut self.manifest.manifest));
         for repository in self.repositories.iter() {
-            let content = Whole(Arc::clone(&manifest));
-            let key = self.facts.line.manifest(&self.facts.id);
-            repository
-                .create_own(key, Kind::Manifest, &self.facts.id, content, hash(&manifest))
-                .await?;
+            let (id, key) = (&self.facts.id, self.facts.line.manifest(&self.facts.id));
+            let create = || {
+                repository.create_own(
+                    key.clone(),
+                    Kind::Manifest,
+                    id,
+                    Whole(Arc::clone(&manifest)),
+                    hash(&manifest),
+                )
+            };
+            persistently(repository, self.outage, create).await?;
         }
         Ok(())
     }
@@ -212,6 +235,7 @@ impl BackupWriter {
             self.facts.line.part(&self.facts.id, number),
             self.facts.id.clone(),
         );
+        let outage = self.outage;
         self.in_flight.push_back(tokio::spawn(async move {
             let content = Arc::new(content);
             let hashed = Arc::clone(&content);
@@ -222,11 +246,17 @@ impl BackupWriter {
             })?;
             let mut stored = 0;
             for (index, repository) in repositories.iter().enumerate() {
-                let content = Whole(Arc::clone(&content));
                 let name = format!("{id}/{number:06}");
-                let bytes = repository
-                    .create_own(key.clone(), Kind::Part, &name, content, known.clone())
-                    .await?;
+                let create = || {
+                    repository.create_own(
+                        key.clone(),
+                        Kind::Part,
+                        &name,
+                        Whole(Arc::clone(&content)),
+                        known.clone(),
+                    )
+                };
+                let bytes = persistently(repository, outage, create).await?;
                 if index == 0 {
                     stored = bytes;
                 }
@@ -260,6 +290,25 @@ impl BackupWriter {
         Error::Refused {
             name: format!("backup \"{}\"", self.facts.id),
             why,
+        }
+    }
+}
+
+/// A directory's errors, such as a failing disk, do not pass.
+async fn persistently<F: Future<Output = Result<u64, Error>>>(
+    repository: &Repository,
+    outage: Duration,
+    create: impl Fn() -> F,
+) -> Result<u64, Error> {
+    let begun = tokio::time::Instant::now();
+    loop {
+        match create().await {
+            Err(error)
+                if error.is_outage() && !repository.store.is_directory() && begun.elapsed() < outage =>
+            {
+                tokio::time::sleep(RETRY_AFTER).await;
+            }
+            result => return result,
         }
     }
 }

@@ -6,6 +6,7 @@ use crate::layout::Line;
 use crate::repository::Repository;
 use crate::tablespaces::Tablespace;
 use agent_core::pg::{Lsn, SystemId, TimelineId};
+use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 
 /// A base backup's entry. It is written last, so a backup without one was never finished.
@@ -48,6 +49,9 @@ pub struct Catalogue {
     /// Those outside of the data directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tablespaces: Vec<Tablespace>,
+    /// The server found incorrect page checksums. No standby and no incremental backup is based on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub damaged_pages: bool,
 }
 
 /// One part of a backup's archive.
@@ -84,15 +88,19 @@ pub async fn readable_backups(
     line: &Line,
 ) -> Result<(Vec<Catalogue>, Vec<Error>), Error> {
     let (mut found, mut damaged): (Vec<Catalogue>, Vec<Error>) = Default::default();
-    for listed in repository.list(&line.backups()).await? {
-        if listed.key.ends_with("/backup") {
-            match repository.read_json(&listed.key).await {
-                Ok(entry) => found.push(entry),
-                // Retention, or its own writer, has deleted it meanwhile.
-                Err(error) if error.is_missing() => {}
-                Err(error @ Error::Damaged { .. }) => damaged.push(error),
-                Err(error) => return Err(error),
-            }
+    // Listing the objects would list every part.
+    let ids = repository.store.folders(&line.backups()).await?;
+    let read = |id: String| async move { repository.read_json(&line.backup(&id)).await };
+    let mut entries = futures::stream::iter(ids)
+        .map(read)
+        .buffered(crate::listing::CONCURRENCY);
+    while let Some(entry) = entries.next().await {
+        match entry {
+            Ok(entry) => found.push(entry),
+            // It is unfinished, or is being deleted.
+            Err(error) if error.is_missing() => {}
+            Err(error @ Error::Damaged { .. }) => damaged.push(error),
+            Err(error) => return Err(error),
         }
     }
     found.sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
@@ -229,6 +237,7 @@ pub(crate) mod tests {
             manifest_hash: String::new(),
             parent: None,
             tablespaces: Vec::new(),
+            damaged_pages: false,
         }
     }
 

@@ -85,6 +85,18 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the store did not answer, or answered with an error that may pass.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Error::Store { source, .. } => {
+                matches!(**source, object_store::Error::Generic { .. }) && !self.is_full()
+            }
+            Error::Late { .. } | Error::Hangs { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Whether the object is known not to be there.
     #[must_use]
     pub fn is_missing(&self) -> bool {

@@ -220,6 +220,7 @@ mod tests {
         };
         let plan = Plan {
             backup: "b".to_owned(),
+            start: agent_core::pg::Lsn(0),
             target,
             target_at: None,
             timeline,

@@ -117,34 +117,38 @@ pub(crate) fn spans_of(timeline: TimelineId, numbers: impl IntoIterator<Item = u
 /// The store does not list, or a history cannot be read.
 pub async fn inventory(repository: &Repository, line: &Line) -> Result<Inventory, Error> {
     let mut names = Vec::new();
-    let mut stored_bytes = 0;
     let mut samples = Vec::new();
     for listed in repository.list(&line.wal()).await? {
         let name = listed.key.rsplit('/').next().unwrap_or_default();
         if let Some(segment) = Segment::parse(name) {
             names.push((segment, listed.modified_ms, listed.bytes));
-            stored_bytes += listed.bytes;
             if listed.bytes > HEADER_MAX as u64 / 16 {
                 samples.push(listed.key);
             }
         }
     }
     let segment_bytes = segment_bytes(repository, &samples).await?;
+    let mut found = without_segments(repository, line, segment_bytes).await?;
+    for (segment, modified_ms, bytes) in names {
+        found.insert(segment, modified_ms, bytes);
+    }
+    Ok(found)
+}
+
+/// Everything but the segments.
+pub(crate) async fn without_segments(
+    repository: &Repository,
+    line: &Line,
+    segment_bytes: u64,
+) -> Result<Inventory, Error> {
     if !segment_bytes.is_power_of_two() || !(1 << 20..=1 << 30).contains(&segment_bytes) {
         let why = format!("invalid WAL segment size: {segment_bytes} bytes");
         return Err(repository.damaged(&line.wal(), why));
     }
     let mut found = Inventory {
         segment_bytes,
-        stored_bytes,
         ..Inventory::default()
     };
-    for (segment, modified_ms, bytes) in names {
-        let number = segment.number(segment_bytes);
-        found.segments.entry(segment.timeline).or_default().insert(number);
-        found.written_ms.insert((segment.timeline, number), modified_ms);
-        found.sizes.insert((segment.timeline, number), bytes);
-    }
     found.expired = crate::expiry::expired_wal(repository, line).await?;
     (found.given_up, found.damaged_notes) = given_up(repository, line).await?;
     for listed in repository.list(&line.histories()).await? {
@@ -213,6 +217,15 @@ impl Inventory {
         newest
             .map(|((timeline, _), _)| *timeline)
             .or(self.newest_timeline())
+    }
+
+    pub(crate) fn insert(&mut self, segment: Segment, modified_ms: i64, bytes: u64) {
+        let key = (segment.timeline, segment.number(self.segment_bytes));
+        self.segments.entry(key.0).or_default().insert(key.1);
+        self.written_ms.insert(key, modified_ms);
+        if self.sizes.insert(key, bytes).is_none() {
+            self.stored_bytes += bytes;
+        }
     }
 
     /// Forgets segments.

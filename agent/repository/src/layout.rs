@@ -73,6 +73,11 @@ impl Line {
         )
     }
 
+    /// Holds the segments of 4 GiB of WAL.
+    pub(crate) fn wal_directory(&self, timeline: TimelineId, log: u64) -> String {
+        format!("{self}/wal/{:08X}/{log:08X}", timeline.0)
+    }
+
     /// By name.
     pub(crate) fn segment_key(&self, name: &str) -> String {
         let part = |range: std::ops::Range<usize>| name.get(range).unwrap_or_default();

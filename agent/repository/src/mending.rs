@@ -5,7 +5,7 @@
 //!
 //! | what lies there | what is done |
 //! |---|---|
-//! | whole, or of a newer format | nothing |
+//! | whole, or of a newer format | nothing, unless its WAL records are damaged: see `wal_conflict` |
 //! | its header is whole and names other content | nothing: two servers wrote under this name, and a person has to look |
 //! | its header is whole and names this content | it is put right |
 //! | its header cannot be read | it is put right: nobody can tell any more what it was, and the file has been checked |
@@ -85,6 +85,17 @@ impl Repository {
             Found::Other(theirs) => return Ok(Mending::Other(theirs)),
             Found::Damaged => {}
         }
+        self.replace_damaged(key, damaged, file, source).await
+    }
+
+    /// Replaces the object `key`, whose stored bytes are `damaged`, unless other content has been chosen for it.
+    pub(crate) async fn replace_damaged(
+        &self,
+        key: &str,
+        damaged: Bytes,
+        file: &WalFileContent,
+        source: &Source,
+    ) -> Result<Mending, Error> {
         set_aside(self, &source.line, &source.node, key, damaged.clone()).await?;
         let mark = source.line.mended(key);
         let ours = Mended {

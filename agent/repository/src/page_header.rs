@@ -100,6 +100,7 @@ pub(crate) mod tests {
         content[16..24].fill(0);
         content[24..32].copy_from_slice(&system_id.to_le_bytes());
         content[32..36].copy_from_slice(&(1_u32 << 20).to_le_bytes());
+        test_support::end_wal_segment(&mut content);
         content[36..40].copy_from_slice(&8192_u32.to_le_bytes());
         content
     }

@@ -34,6 +34,9 @@ pub struct Wish<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Plan {
     pub backup: String,
+    /// Where replay begins.
+    #[serde(skip)]
+    pub start: Lsn,
     pub target: Target,
     /// Where the transaction or the restore point is that was asked for, if that was looked for and is archived.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -168,6 +171,7 @@ pub(crate) fn plan_to(
     let holes = beyond(inventory, &spans);
     let plan = Plan {
         backup: chosen.id.clone(),
+        start: chosen.start,
         target: wish.target.clone(),
         target_at: found
             .and_then(|found| found.at)

@@ -5,15 +5,19 @@
 use crate::error::Error;
 use crate::inventory::{Inventory, Span};
 use crate::layout::Line;
-use crate::plan::Plan;
+use crate::plan::{Plan, Target};
 use crate::repository::Repository;
 use crate::tablespace_records::{finish, look};
 use crate::tablespaces;
 use crate::wal::Fetched;
+use crate::wal_check::{OpenRecord, check_records};
 use crate::wal_name::{Segment, WalName};
 use agent_core::pg::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
+
+/// In the data directory: the last segment served, and its record that continues in the next one.
+const OPEN_RECORD: &str = "pgctl.open-record";
 
 /// What a recovery goes by.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +41,15 @@ pub struct RecoveryOrder {
     /// What is restored is thrown away: it writes nothing outside of its own folder.
     #[serde(default)]
     pub throw_away: bool,
+    /// There is no target, so the server would take damaged WAL for the end of the archive, and open for writes.
+    #[serde(default)]
+    pub to_the_end: bool,
+    /// The backup's start. Earlier WAL is not read.
+    #[serde(default)]
+    pub start: Option<Lsn>,
+    /// Where timelines were left. Their last segments are incomplete.
+    #[serde(default)]
+    pub ends: Vec<(TimelineId, Lsn)>,
 }
 
 /// The last segment of a timeline that was left, out of the first one of another, which begins with a copy of it.
@@ -68,6 +81,7 @@ impl RecoveryOrder {
             .get(&plan.timeline)
             .map(|history| history.switches.iter().map(|switch| switch.timeline));
         let timelines = ancestors.into_iter().flatten().chain([plan.timeline]);
+        let switches = inventory.histories.values().flat_map(|history| &history.switches);
         let next = plan.reach_at.1 + 1;
         let copy = Some(plan.timeline)
             .filter(|timeline| plan.reach_at.0 == *timeline)
@@ -87,6 +101,9 @@ impl RecoveryOrder {
                 end,
             }),
             throw_away: false,
+            to_the_end: plan.target == Target::Latest,
+            start: Some(plan.start),
+            ends: switches.map(|switch| (switch.timeline, switch.end)).collect(),
         }
     }
 
@@ -141,7 +158,7 @@ impl RecoveryOrder {
     /// when the server wants it, for what is in the way may come of WAL before it.
     ///
     /// # Errors
-    /// [`Error::Refused`] with where it would be, and what is there.
+    /// [`Error::Refused`] with where it would be, and what is there; also for damaged WAL that would end the recovery early.
     pub async fn guard(
         &self,
         repository: &Repository,
@@ -149,6 +166,7 @@ impl RecoveryOrder {
         content: &[u8],
         data: &Path,
     ) -> Result<(), Error> {
+        self.reject_damage(segment, content, data)?;
         let found = look(content);
         let mut made = found.made;
         if let Some(beginning) = found.cut_off {
@@ -175,6 +193,46 @@ impl RecoveryOrder {
             })?;
         }
         Ok(())
+    }
+
+    /// With a target, PostgreSQL itself fails if the WAL ends before it.
+    fn reject_damage(&self, segment: Segment, content: &[u8], data: &Path) -> Result<(), Error> {
+        let bytes = self.segment_bytes.max(1);
+        let number = segment.number(bytes);
+        if !self.to_the_end || self.copy.is_some_and(|copy| copy.number == number) {
+            return Ok(());
+        }
+        let path = data.join(OPEN_RECORD);
+        let stored = os_account::read(&path).ok();
+        let stored = stored.and_then(|json| serde_json::from_slice::<(TimelineId, OpenRecord)>(&json).ok());
+        let precedes = |timeline| {
+            self.spans
+                .iter()
+                .any(|span| span.contains(timeline, number.saturating_sub(1)))
+        };
+        let before = stored
+            .filter(|(timeline, _)| precedes(*timeline))
+            .map(|(_, open)| open);
+        let is_unread = |at: Lsn| {
+            let is_past = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
+            self.start.is_some_and(|start| at < start) || self.ends.iter().any(is_past)
+        };
+        match check_records(segment.start(bytes), content, before) {
+            Ok(None) => Ok(()),
+            Err(damage) if is_unread(damage.at) => Ok(()),
+            Ok(Some(open)) => {
+                let json = serde_json::json!((segment.timeline, open)).to_string();
+                os_account::write(&path, json).map_err(Error::file("write", &path))
+            }
+            Err(damage) => Err(Error::Refused {
+                name: segment.to_string(),
+                why: format!(
+                    "{damage}. Recovery stops here, because it could not reach the end of the archive. Restore from another \
+                     repository or a later backup, or accept the loss with a target before {}",
+                    damage.at
+                ),
+            }),
+        }
     }
 
     /// Whether the recovery has come to the end of what it can get if there is no such segment.
@@ -268,6 +326,9 @@ mod tests {
             hole_beyond: false,
             copy: None,
             throw_away: false,
+            to_the_end: false,
+            start: None,
+            ends: Vec::new(),
         }
     }
 

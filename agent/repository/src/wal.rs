@@ -7,6 +7,7 @@ use crate::mending::Mending;
 use crate::page_header::check_segment;
 use crate::repository::Repository;
 use crate::store::{Created, WRITE_MAX};
+use crate::wal_check::{Damage, check_records};
 use crate::wal_name::WalName;
 use agent_core::pg::{SystemId, TimelineHistory};
 use std::collections::BTreeMap;
@@ -58,6 +59,8 @@ pub enum Stored {
     Already,
     /// What was there was damaged: this came in its place, so many bytes in the store.
     Mended(u64),
+    /// This copy is damaged, and another node has archived an intact one.
+    Superseded(Damage),
 }
 
 /// What came out.
@@ -111,6 +114,19 @@ impl WalFileContent {
             content: Arc::new(content),
             segment_bytes,
         })
+    }
+
+    /// The first invalid record of a segment. Records that cross its boundaries are not checked.
+    #[must_use]
+    pub fn damage(&self) -> Option<Damage> {
+        let WalName::Segment(segment) = self.name else {
+            return None;
+        };
+        check_records(segment.start(self.segment_bytes), &self.content, None).err()
+    }
+
+    pub(crate) fn content(&self) -> &[u8] {
+        &self.content
     }
 
     /// The memory of its content, to be used again; `None` while somebody else reads it.
@@ -227,6 +243,9 @@ impl Repository {
         let Some(theirs) = theirs else {
             return Ok(Stored::Already);
         };
+        if let Some(resolved) = self.resolve_conflict(key, file, source).await? {
+            return Ok(resolved);
+        }
         let quarantine = source
             .line
             .quarantine(&file.name.to_string(), &source.node, &file.hash);

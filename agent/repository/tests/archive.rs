@@ -88,6 +88,7 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
     content[8..16].copy_from_slice(&(number * MIB).to_le_bytes());
     content[24..32].copy_from_slice(&SYSTEM.0.to_le_bytes());
     content[32..36].copy_from_slice(&(1_u32 << 20).to_le_bytes());
+    test_support::end_wal_segment(&mut content);
     WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("a segment")
 }
 
@@ -318,7 +319,9 @@ async fn an_object_under_anothers_name_is_not_given_out() {
     let get = rig.repository.get_wal(&rig.line, six.name).await;
     assert!(matches!(get, Err(Error::Damaged { .. })), "{get:?}");
     let put = rig.repository.put_wal(&six, &rig.source("n1")).await;
-    assert!(matches!(put, Err(Error::Different { .. })), "{put:?}");
+    assert!(matches!(put, Ok(Stored::Mended(_))), "{put:?}");
+    let repaired = rig.repository.get_wal(&rig.line, six.name).await;
+    assert_eq!(repaired.expect("it is intact").header.hash, six.hash());
 }
 
 #[tokio::test]

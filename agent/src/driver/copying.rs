@@ -68,9 +68,17 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
         port = from.port,
         "taking a base backup from a running server"
     );
+    let known = server.instance.copy_found_damage();
     let copied = server.instance.base_backup(&from, progress).await;
     node.meters.clear(ProcedureKind::Reinit);
     if let Err(error) = copied {
+        if !known && server.instance.copy_found_damage() {
+            let text = format!(
+                "{} has damaged pages; the next copy does not verify checksums: {error}",
+                from.host
+            );
+            super::perform::note(&node, "data-damaged", text);
+        }
         node.desk().memory.failed_rungs.extend(rung);
         return Err(error.into());
     }

@@ -25,7 +25,7 @@
 //! | `health`, `final_backup` | lag and errors; the backup before rollback is closed |
 //! | `compare` | both sides, table by table, beside the load |
 //! | `room` | whether disks have room for both clusters |
-//! | `checks`, `check_queries`, `capacity` | what stands in the way, before anything is begun |
+//! | `checks`, `check_queries`, `capacity`, `rehearsal` | what stands in the way, before anything is begun |
 //! | `service` | all of this for `pgctl`, and what the two clusters ask of each other |
 //!
 //! *Invariant:* a cluster lets clients in only by its own replicated state, and the new one's follows the old one's. So the moment at
@@ -53,6 +53,7 @@ mod node_file;
 mod preflight;
 mod primary;
 mod readers;
+mod rehearsal;
 mod replacement;
 mod room;
 mod schema;
@@ -62,6 +63,7 @@ mod sides;
 mod slot_copies;
 mod steps;
 mod takedown;
+mod transfer_mode;
 mod turnover;
 mod unvalidated;
 mod wal_marker;

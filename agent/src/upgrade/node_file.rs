@@ -92,6 +92,7 @@ impl NodeFile {
             old_server: postgres.map(|postgres| OldServer {
                 data_dir: postgres.data_dir.clone(),
                 initdb: upgrade.options.initdb.clone(),
+                preview_role: upgrade.options.preview_role.clone(),
             }),
             settings,
         };

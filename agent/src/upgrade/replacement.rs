@@ -7,9 +7,9 @@ use super::primary::new_cluster;
 use super::{Upgrades, programs_of};
 use crate::config::Loaded;
 use crate::config::successor::Successor;
+use crate::stopping::remove_kernel_lease;
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
 use agent_core::decide::replacement::{Candidate, waits_for};
-use agent_fencing::kernel_lease::{Gate, Place};
 use agent_ports::durable;
 use agent_postgres::TreeKiller;
 use anyhow::Context;
@@ -113,15 +113,6 @@ impl Upgrades {
         recorded
             .map_err(|it| it.to_string())?
             .map_err(|it| it.to_string())
-    }
-}
-
-/// An expired lease would block the next server on that port.
-fn remove_kernel_lease(listen: SocketAddr, state_dir: &Path) {
-    if let Ok(Some(gate)) = Gate::find(Place::new(listen, state_dir), Box::new(crate::lease::clock::read))
-        && let Err(error) = gate.remove()
-    {
-        tracing::warn!(%error, "could not remove the kernel lease of a stopped server");
     }
 }
 

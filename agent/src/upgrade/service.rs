@@ -3,6 +3,7 @@
 use super::node_file::{further, new_name};
 use super::preflight::{PassedPlan, reject_blocked};
 use super::primary::{Primary, connect};
+use super::transfer_mode::transfer;
 use super::{PROPOSE_WITHIN, Upgrades, checks, compare, new_side};
 use agent_core::cluster::{
     Admission, ClusterState, Command, FEATURE_LEVEL, Predecessor, ProcedureKind, Rejected, Transfer,
@@ -29,8 +30,6 @@ const IN_FORCE_WITHIN: Duration = Duration::from_secs(6);
 const POLL: Duration = Duration::from_millis(1);
 /// The longest name that a cluster may have.
 const NAME_MAX: usize = 60;
-/// The first version whose `pg_upgrade` can swap files.
-const SWAPS_FROM: u32 = 18;
 const MAX_ACCEPTED: usize = 100;
 
 /// Answers `pgctl` on any node, and the other cluster on a primary.
@@ -77,7 +76,17 @@ impl UpgradeService {
             bin_dir,
             pg_upgrade,
             copies_files,
+            rehearse,
         } = request;
+        if rehearse && !is_admin {
+            let message = "a rehearsal requires a credential with role \"admin\"";
+            return Err(refuse(
+                Code::PermissionDenied,
+                "not-allowed",
+                message,
+                "Omit --rehearse.",
+            ));
+        }
         let transfer = transfer(&pg_upgrade, to, &self.room.consensus.state())?;
         let server = self.room.server.as_ref().ok_or_else(|| {
             // Another agent is asked then.
@@ -105,7 +114,7 @@ impl UpgradeService {
             &(self.room.reports)(),
         )
         .await;
-        let reply = reply.map_err(|why| {
+        let mut reply = reply.map_err(|why| {
             refuse(
                 Code::Unavailable,
                 "no-server",
@@ -113,6 +122,13 @@ impl UpgradeService {
                 "Use `pgctl list` to find a node with a running server.",
             )
         })?;
+        if rehearse {
+            let bin_dir = Some(bin_dir).filter(|dir| !dir.is_empty());
+            let least = reply.parameters.clone().into_iter().collect();
+            reply
+                .checks
+                .push(self.room.clone().rehearse(to, bin_dir, least).await);
+        }
         Ok(wire::PlanReply {
             node,
             server_version: server.version_num(),
@@ -225,6 +241,7 @@ impl Wire for UpgradeService {
             pg_upgrade,
             copies_files,
             replace,
+            preview_role,
         } = request.into_inner();
         let transfer = transfer(&pg_upgrade, to, &self.room.consensus.state())?;
         let request = request_id(request)?;
@@ -260,6 +277,42 @@ impl Wire for UpgradeService {
         if replace {
             require_gate_level(&state, "--replace")?;
         }
+        let preview_role = Some(preview_role).filter(|role| !role.is_empty());
+        if let Some(role) = &preview_role {
+            require_gate_level(&state, "--preview-role")?;
+            if role.len() > 63
+                || role.starts_with('/')
+                || role.contains(|it: char| it.is_control() || it == '"')
+            {
+                return bad(
+                    "bad-preview-role",
+                    format!("invalid role name {role:?}"),
+                    "Specify the name of one role.",
+                );
+            }
+            // On a witness, the plan below redirects the request.
+            if let Some(server) = &self.room.server
+                && !server
+                    .is_unprivileged(role)
+                    .await
+                    .map_err(|error| Status::unavailable(error.to_string()))?
+            {
+                return bad(
+                    "bad-preview-role",
+                    format!("role \"{role}\" does not exist, cannot log in, or is privileged"),
+                    "Specify a role without superuser, replication and server file privileges.",
+                );
+            }
+            if transfer.is_some() || state.data_members().count() < 2 {
+                let message =
+                    "--preview-role needs a standby that runs the new version before the cutover".to_owned();
+                return bad(
+                    "bad-preview-role",
+                    message,
+                    "Add a data node, and do not use --pg-upgrade.",
+                );
+            }
+        }
         let mut options = UpgradeOptions::default();
         // Otherwise the state machine rejects the request, or repeats its first answer.
         if state.upgrade.is_none() && state.may_start(ProcedureKind::Upgrade).is_ok() {
@@ -268,6 +321,7 @@ impl Wire for UpgradeService {
                 bin_dir: bin_dir.clone(),
                 pg_upgrade,
                 copies_files,
+                rehearse: false,
             };
             let plan = self.preflight(&state, plan).await?;
             if state.level >= UPGRADE_GATE_LEVEL {
@@ -276,6 +330,7 @@ impl Wire for UpgradeService {
                     backs_up: plan.has_repository,
                     parameters: plan.parameters.into_iter().collect(),
                     initdb: plan.initdb_options,
+                    preview_role,
                 };
             }
         }
@@ -401,30 +456,6 @@ fn require_gate_level(state: &ClusterState, feature: &str) -> Result<(), Status>
         ),
         "Update the agents that `pgctl status` lists as outdated.",
     ))
-}
-
-/// How `pg_upgrade` shall make the new data; `None`: it shall not.
-#[allow(clippy::result_large_err, reason = "the RPC's own type")]
-fn transfer(name: &str, to: u32, state: &ClusterState) -> Result<Option<Transfer>, Status> {
-    let known = [Transfer::Link, Transfer::Clone, Transfer::Copy, Transfer::Swap];
-    let bad = |message: String, next: &str| Err(refuse(Code::InvalidArgument, "bad-transfer", message, next));
-    match known.into_iter().find(|transfer| transfer.name() == name) {
-        None if !name.is_empty() => bad(
-            format!(
-                "unrecognized pg_upgrade transfer mode {name:?}: expected link, clone, copy or swap"
-            ),
-            "",
-        ),
-        Some(Transfer::Swap) if to < SWAPS_FROM => bad(
-            format!("pg_upgrade --swap requires PostgreSQL {SWAPS_FROM} or later"),
-            "Use --pg-upgrade=link.",
-        ),
-        Some(Transfer::Swap) if state.data_members().count() < 2 => bad(
-            "cannot use swap mode without a standby: a pg_upgrade failure would leave no copy of the old data".to_owned(),
-            "Use --pg-upgrade=link, or add a data node.",
-        ),
-        found => Ok(found),
-    }
 }
 
 #[tonic::async_trait]

@@ -6,7 +6,8 @@ use agent_postgres::Session;
 /// The statement that drops each one, and the statement that adds it.
 const CONSTRAINTS: &str = "SET LOCAL search_path = pg_catalog; \
     SELECT format('ALTER %s DROP CONSTRAINT %I', object, conname), \
-      format('ALTER %s ADD CONSTRAINT %I %s', object, conname, pg_get_constraintdef(oid)) \
+      format('ALTER %s ADD CONSTRAINT %I %s; COMMENT ON CONSTRAINT %2$I ON %4$s IS %5$L', object, conname, \
+        pg_get_constraintdef(oid), regexp_replace(object, '^TABLE ', ''), obj_description(oid, 'pg_constraint')) \
     FROM pg_constraint, coalesce('TABLE ' || nullif(conrelid, 0)::regclass, 'DOMAIN ' || contypid::regtype) object \
     WHERE contype = 'c' AND NOT convalidated AND coninhcount = 0 ORDER BY 1";
 

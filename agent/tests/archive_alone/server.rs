@@ -175,6 +175,7 @@ pub fn content(number: u64, fill: u8) -> Vec<u8> {
     content[8..16].copy_from_slice(&(number * MIB).to_le_bytes());
     content[24..32].copy_from_slice(&SYSTEM.0.to_le_bytes());
     content[32..36].copy_from_slice(&(1_u32 << 20).to_le_bytes());
+    test_support::end_wal_segment(&mut content);
     content
 }
 

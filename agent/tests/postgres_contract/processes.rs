@@ -394,3 +394,33 @@ fn signal(pid: i32, name: &str) {
     let signal: nix::sys::signal::Signal = format!("SIG{name}").parse().unwrap();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal).unwrap();
 }
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
+fn a_client_that_connects_during_the_shutdown_and_sends_nothing_does_not_block_it() {
+    use nix::sys::signal::{Signal, kill};
+    on_each_version(|bench| async move {
+        let mut config = bench.config("n1");
+        config
+            .parameters
+            .insert("authentication_timeout".to_owned(), "600".to_owned());
+        let node = Node::open(config);
+        node.pg.initdb().await.unwrap();
+        node.pg.start(&conf(None)).await.unwrap();
+        node.until_standby(|_| true).await;
+        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        let checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
+        let checkpointer = nix::unistd::Pid::from_raw(node.value(checkpointer).await.parse().unwrap());
+        kill(checkpointer, Signal::SIGSTOP).unwrap();
+        // The shutdown continues after this call has reported the stall.
+        let stalled = node.pg.stop(StopMode::Fast, Duration::from_millis(200)).await;
+        assert!(matches!(stalled, Err(PgError::Deadline { .. })), "{stalled:?}");
+        let _silent = std::net::TcpStream::connect(("127.0.0.1", node.config.port)).unwrap();
+        // The postmaster accepts connections in order, so it has a child for the first once it has refused this one.
+        let mut next = tokio_postgres::Config::new();
+        next.host("127.0.0.1").port(node.config.port).user("postgres");
+        assert!(next.connect(tokio_postgres::NoTls).await.is_err());
+        kill(checkpointer, Signal::SIGCONT).unwrap();
+        node.pg.wait_exit(PATIENCE).await.unwrap();
+    });
+}

@@ -59,7 +59,7 @@ enum Command {
     /// Check the prerequisites and suggest fixes, without changing anything
     ///
     /// Exits with code 1 if a check blocks the upgrade.
-    Plan(Version),
+    Plan(PlanArgs),
     /// Create the new cluster, copy the data and start replication, without interrupting clients
     Start(StartArgs),
     /// Show the progress of the upgrade
@@ -110,6 +110,15 @@ struct Version {
 }
 
 #[derive(Debug, clap::Args)]
+struct PlanArgs {
+    #[command(flatten)]
+    version: Version,
+    /// Also load the configuration and the schema into a temporary server of the new version
+    #[arg(long)]
+    rehearse: bool,
+}
+
+#[derive(Debug, clap::Args)]
 struct RollbackArgs {
     /// After `--pg-upgrade`, accept the loss of all writes since the cutover
     #[arg(long)]
@@ -152,6 +161,9 @@ struct StartArgs {
     /// Give the new cluster this cluster's name and, at `finish`, its ports and its place on every node (recommended)
     #[arg(long)]
     replace: bool,
+    /// Let this role log in to the new cluster's standbys with its password, from any address, before the cutover
+    #[arg(long, value_name = "ROLE")]
+    preview_role: Option<String>,
     /// Number to add to this cluster's ports to get the new cluster's ports
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     port_offset: u32,
@@ -171,8 +183,13 @@ type Client = UpgradeClient<Channel>;
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let session = globals.session()?;
     match &args.command {
-        Command::Plan(version) => {
-            let reply = plan(&globals.session()?.at_least(LONG), version).await?;
+        Command::Plan(PlanArgs { version, rehearse }) => {
+            let timeout = if *rehearse {
+                crate::session::NO_TIMEOUT
+            } else {
+                LONG
+            };
+            let reply = plan(&globals.session()?.at_least(timeout), version, *rehearse).await?;
             tell_plan(globals.output, version.to, &reply)
         }
         Command::Start(args) => start(globals, args).await,
@@ -297,19 +314,20 @@ async fn is_in_place(session: &Session) -> Result<bool, Failure> {
     Ok(upgrade.is_some_and(|upgrade| !upgrade.pg_upgrade.is_empty()))
 }
 
-async fn plan(session: &Session, version: &Version) -> Result<PlanReply, Failure> {
+async fn plan(session: &Session, version: &Version, rehearse: bool) -> Result<PlanReply, Failure> {
     let request = PlanRequest {
         to: version.to,
         bin_dir: version.bin_dir.clone(),
         pg_upgrade: version.pg_upgrade.clone().unwrap_or_default(),
         copies_files: version.copy_files,
+        rehearse,
     };
     let asked = async |mut client: Client| client.plan(request.clone()).await;
     ask(session, Intent::Read, asked).await
 }
 
 async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
-    let reply = plan(&globals.session()?.at_least(LONG), &args.version).await?;
+    let reply = plan(&globals.session()?.at_least(LONG), &args.version, false).await?;
     if blocked(&reply) > 0 {
         return tell_plan(globals.output, args.version.to, &reply);
     }
@@ -326,6 +344,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         pg_upgrade: args.version.pg_upgrade.clone().unwrap_or_default(),
         copies_files: args.version.copy_files,
         replace: args.replace,
+        preview_role: args.preview_role.clone().unwrap_or_default(),
     };
     let asked = async |mut client: Client| client.start(request.clone()).await;
     let begun = ask(&globals.session()?.at_least(LONG), Intent::Write, asked).await?;

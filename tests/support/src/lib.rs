@@ -80,6 +80,18 @@ fn append(path: &Path, line: &str) {
         .unwrap_or_else(|error| panic!("could not write file \"{}\": {error}", path.display()));
 }
 
+/// Makes the first record of a synthetic WAL segment a valid `XLOG_SWITCH`, after which no reader looks at the rest.
+pub fn end_wal_segment(segment: &mut [u8]) {
+    segment[16..24].fill(0);
+    segment[36..40].copy_from_slice(&8192_u32.to_le_bytes());
+    let record = &mut segment[40..64];
+    record.fill(0);
+    (record[0], record[16]) = (24, 0x40);
+    record[20..].copy_from_slice(&SWITCH_CRC32C.to_le_bytes());
+}
+
+const SWITCH_CRC32C: u32 = 0xd29b_2203;
+
 #[cfg(test)]
 mod tests {
     use super::*;

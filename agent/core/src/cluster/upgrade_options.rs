@@ -25,6 +25,8 @@ pub struct UpgradeOptions {
     pub parameters: BTreeMap<String, u64>,
     /// The `initdb` options that reproduce the old cluster's locale and WAL segment size.
     pub initdb: Vec<String>,
+    /// May log in to the new standbys before the cutover.
+    pub preview_role: Option<String>,
 }
 
 impl UpgradeOptions {

@@ -365,6 +365,11 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
         "Files quarantined because they differed from the archived copy, since the agent started.",
         count(report.quarantined),
     );
+    page.gauge(
+        "pgctl_archive_damage_found",
+        "Damaged WAL segments, and backups with damaged pages, found since the agent started.",
+        count(report.damaged),
+    );
     if let Some(missing) = report.missing_segments {
         page.gauge(
             "pgctl_archive_missing_segments",

@@ -43,8 +43,33 @@ impl Instance {
         })
     }
 
-    /// The server's archive of its data directory, WAL that makes it consistent included. A slot that ends with the stream
-    /// keeps that WAL meanwhile.
+    /// WAL comes from the archive, so that no WAL rate can fail a backup. Before version 15 the copy is made by
+    /// `pg_basebackup`, which would then wait without limit for this node's archiver.
+    fn backs_up_wal(&self) -> bool {
+        self.major() < STREAMED_SINCE
+    }
+
+    async fn relation_of_file(&self, file: &str) -> Option<String> {
+        let parts: Vec<&str> = file.split('/').collect();
+        let number = |text: &str| text.split(['.', '_']).next()?.parse::<u32>().ok();
+        let (tablespace, database, filenode) = match parts.as_slice() {
+            ["base", database, filenode] => (0, number(database)?, number(filenode)?),
+            ["pg_tblspc", tablespace, _, database, filenode] => {
+                (number(tablespace)?, number(database)?, number(filenode)?)
+            }
+            _ => return None,
+        };
+        let doing = "identify a damaged relation";
+        let name = format!("SELECT datname FROM pg_database WHERE oid = {database}");
+        let session = self.session(&[], SQL_WITHIN).await.ok()?;
+        let database = session.text(doing, &name, SQL_WITHIN).await.ok()??;
+        let relation = format!("SELECT pg_filenode_relation({tablespace}, {filenode})");
+        let session = self.session_in(&database, SQL_WITHIN).await.ok()?;
+        let relation = session.text(doing, &relation, SQL_WITHIN).await.ok()??;
+        Some(format!("relation \"{relation}\" in database \"{database}\""))
+    }
+
+    /// The server's archive of its data directory.
     async fn archive_stream(
         &self,
         max_rate_kb: Option<u32>,
@@ -67,11 +92,14 @@ impl Instance {
                 ),
             });
         }
-        let slot =
-            "SELECT pg_create_physical_replication_slot('pgctlbackup_' || pg_backend_pid(), true, true)";
-        session
-            .execute("retain WAL for a backup", slot, SQL_WITHIN)
-            .await?;
+        if self.backs_up_wal() {
+            // It ends with the session.
+            let slot =
+                "SELECT pg_create_physical_replication_slot('pgctlbackup_' || pg_backend_pid(), true, true)";
+            session
+                .execute("retain WAL for a backup", slot, SQL_WITHIN)
+                .await?;
+        }
         if self.major() < STREAMED_SINCE {
             return self.copy_by_program(max_rate_kb, session);
         }
@@ -160,6 +188,10 @@ impl BackupSource for Instance {
         }
         command.arg(path).env("LC_ALL", "C");
         command
+    }
+
+    fn relation_of<'a>(&'a self, file: &'a str) -> BoxFuture<'a, Option<String>> {
+        Box::pin(self.relation_of_file(file))
     }
 
     fn segment_bytes(&self) -> Option<u64> {

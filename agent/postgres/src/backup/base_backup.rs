@@ -1,16 +1,24 @@
 //! Copying a whole database cluster from a running server.
 
+use super::program_copy::CHECKSUM_FAILURE;
 use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
 use crate::processes::program::Program;
 use crate::{Instance, PgError, data_directory::durable_file};
 use agent_core::view::Upstream;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 /// Configuration is for its owner alone.
 const CONF_MODE: u32 = 0o600;
 
 impl Instance {
+    /// Whether a copy has failed on a page checksum, and none has succeeded since.
+    #[must_use]
+    pub fn copy_found_damage(&self) -> bool {
+        self.last_copy_was_damaged().load(Ordering::Relaxed)
+    }
+
     /// Copies the database cluster that runs at `from`, with the WAL that the copy needs. It takes its place only when it
     /// is complete and on disk. `progress` is told the bytes that have come and, once known, how many it will be.
     ///
@@ -49,14 +57,26 @@ impl Instance {
             .arg("--progress")
             .env("PGPASSWORD", credentials.replication_password.expose().to_owned());
         let program = mappings.into_iter().fold(program, Program::arg);
-        self.run(program, move |line| match parse_progress(line) {
-            Some((done, total)) => {
-                progress(done, total);
-                true
-            }
-            None => false,
-        })
-        .await?;
+        // The next attempt normally has another source. If that one is damaged too, a standby is better than none.
+        let program = match self.copy_found_damage() {
+            true => program.arg("--no-verify-checksums"),
+            false => program,
+        };
+        let copied = self
+            .run(program, move |line| match parse_progress(line) {
+                Some((done, total)) => {
+                    progress(done, total);
+                    true
+                }
+                None => false,
+            })
+            .await;
+        let is_damaged =
+            matches!(&copied, Err(PgError::Program { said, .. }) if said.contains(CHECKSUM_FAILURE));
+        if is_damaged || copied.is_ok() {
+            self.last_copy_was_damaged().store(is_damaged, Ordering::Relaxed);
+        }
+        copied?;
         if from.outside {
             self.complete_configuration(&place)?;
         }

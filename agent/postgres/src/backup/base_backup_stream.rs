@@ -20,6 +20,9 @@ const PIECE: usize = 256 << 10;
 /// Bytes of a manifest that are sent at once.
 const UPLOAD: usize = 64 << 10;
 
+const DATA_CORRUPTED: &[u8] = b"XX001";
+const MAX_WARNINGS: usize = 100;
+
 /// What is asked for.
 pub struct Wanted {
     /// The local server, over its socket.
@@ -31,8 +34,7 @@ pub struct Wanted {
 
 impl Wanted {
     fn command(&self) -> String {
-        let mut command =
-            "BASE_BACKUP ( LABEL 'pgctl', CHECKPOINT 'fast', WAL, WAIT 0, MANIFEST 'yes'".to_owned();
+        let mut command = "BASE_BACKUP ( LABEL 'pgctl', CHECKPOINT 'fast', WAIT 0, MANIFEST 'yes'".to_owned();
         if let Some(rate) = self.max_rate_kb {
             command.push_str(&format!(", MAX_RATE {rate}"));
         }
@@ -48,7 +50,8 @@ impl Wanted {
 pub struct BaseBackupStream<K> {
     pieces: mpsc::Receiver<Vec<u8>>,
     /// Until its outcome is known.
-    copying: Option<JoinHandle<Result<(), String>>>,
+    copying: Option<JoinHandle<Result<Vec<String>, String>>>,
+    checksum_failures: Vec<String>,
     /// Goes with it.
     _kept: K,
 }
@@ -68,6 +71,7 @@ impl<K> BaseBackupStream<K> {
         BaseBackupStream {
             pieces,
             copying: Some(tokio::spawn(copy(wanted, into))),
+            checksum_failures: Vec::new(),
             _kept: kept,
         }
     }
@@ -83,13 +87,18 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
                 return Ok(None);
             };
             let outcome = copying.await.map_err(|error| error.to_string())?;
-            outcome.map_err(|why| format!("base backup failed: {why}"))?;
+            self.checksum_failures = outcome.map_err(|why| format!("base backup failed: {why}"))?;
             Ok(None)
         })
     }
+
+    fn checksum_failures(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.checksum_failures)
+    }
 }
 
-async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<(), String> {
+/// Returns the checksum failures.
+async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>, String> {
     let mut server = Server::connect(wanted.target.clone()).await?;
     if let Some(manifest) = &wanted.since {
         server.upload_manifest(manifest).await?;
@@ -99,7 +108,15 @@ async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<(), String>
     let mut is_manifest = false;
     let mut complete = false;
     loop {
-        match server.next().await? {
+        let kind = match server.next().await {
+            // The server reports checksum failures after it has sent the complete backup.
+            Err(why) if complete && field(&server.body, b'C') == Some(DATA_CORRUPTED) => {
+                server.warnings.extend(server.warnings.is_empty().then_some(why));
+                return Ok(server.warnings);
+            }
+            kind => kind?,
+        };
+        match kind {
             b'D' => {
                 if let Some((oid, location)) = tablespace(&server.body)? {
                     merger.tablespace(oid, &location)?;
@@ -125,7 +142,7 @@ async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<(), String>
                 merger.end()?;
                 complete = true;
             }
-            b'Z' if complete => return Ok(()),
+            b'Z' if complete => return Ok(Vec::new()),
             b'Z' => return Err("the server sent no data".to_owned()),
             // Beginnings and ends of results, and of the copy.
             b'T' | b'C' | b'H' => {}
@@ -181,6 +198,7 @@ struct Server {
     stream: BufReader<Box<dyn Stream>>,
     /// Of the message that came last.
     body: Vec<u8>,
+    warnings: Vec<String>,
 }
 
 impl Server {
@@ -195,6 +213,7 @@ impl Server {
         Ok(Server {
             stream: BufReader::with_capacity(PIECE, connection.into_stream()),
             body: Vec::new(),
+            warnings: Vec::new(),
         })
     }
 
@@ -242,15 +261,23 @@ impl Server {
             self.stream.read_exact(&mut self.body).await.map_err(lost)?;
             match kind {
                 b'E' => return Err(said(&self.body)),
-                b'N' => tracing::info!(
-                    said = said(&self.body),
-                    "received a server notice during the base backup"
-                ),
+                b'N' => {
+                    let said = said(&self.body);
+                    tracing::info!(said, "received a server notice during the base backup");
+                    if field(&self.body, b'V') == Some(b"WARNING") && self.warnings.len() < MAX_WARNINGS {
+                        self.warnings.push(said);
+                    }
+                }
                 b'S' => {}
                 other => return Ok(other),
             }
         }
     }
+}
+
+fn field(body: &[u8], kind: u8) -> Option<&[u8]> {
+    body.split(|byte| *byte == 0)
+        .find_map(|field| field.strip_prefix(&[kind]))
 }
 
 /// The message of an error or a notice, with its detail and hint.

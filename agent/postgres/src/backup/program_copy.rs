@@ -3,16 +3,18 @@
 
 use crate::{Instance, PgError};
 use agent_ports::ArchiveStream;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout};
+use tokio::task::JoinHandle;
 
 /// Bytes that are read at once.
 const PIECE: usize = 256 << 10;
 /// How much of what the program says is kept, in lines.
 const SAID_LINES: usize = 8;
+/// The last message of `pg_basebackup` if a page checksum is incorrect.
+pub(super) const CHECKSUM_FAILURE: &str = "checksum error occurred";
 
 impl Instance {
     /// An archive of the data directory, which must have no tablespaces elsewhere. `kept` is dropped with it. Newer servers can be
@@ -63,21 +65,20 @@ impl Instance {
             .take()
             .ok_or_else(no_pipe)
             .map_err(process("read from"))?;
-        let said = Arc::new(Mutex::new(Vec::new()));
-        let lines = Arc::clone(&said);
-        tokio::spawn(async move {
-            let mut errors = BufReader::new(errors).lines();
+        let said = tokio::spawn(async move {
+            let (mut errors, mut lines) = (BufReader::new(errors).lines(), Vec::new());
             while let Ok(Some(line)) = errors.next_line().await {
-                let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
-                if lines.len() < SAID_LINES {
-                    lines.push(line);
-                }
+                // The first lines and the last one.
+                lines.truncate(SAID_LINES);
+                lines.push(line);
             }
+            lines
         });
         Ok(Box::new(ProgramCopy {
             output,
             child,
-            said,
+            said: Some(said),
+            checksum_failures: Vec::new(),
             _kept: kept,
         }))
     }
@@ -86,7 +87,8 @@ impl Instance {
 struct ProgramCopy<K> {
     output: ChildStdout,
     child: Child,
-    said: Arc<Mutex<Vec<String>>>,
+    said: Option<JoinHandle<Vec<String>>>,
+    checksum_failures: Vec<String>,
     _kept: K,
 }
 
@@ -102,8 +104,19 @@ impl<K: Send> ArchiveStream for ProgramCopy<K> {
             if status.success() {
                 return Ok(None);
             }
-            let said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
+            let said = OptionFuture::from(self.said.take()).await;
+            let mut said = said.and_then(Result::ok).unwrap_or_default();
+            // It reports checksum failures after it has written the complete archive.
+            if said.last().is_some_and(|line| line.contains(CHECKSUM_FAILURE)) {
+                said.retain(|line| !line.starts_with("NOTICE"));
+                self.checksum_failures = said;
+                return Ok(None);
+            }
             Err(format!("pg_basebackup failed ({status}): {}", said.join(" | ")))
         })
+    }
+
+    fn checksum_failures(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.checksum_failures)
     }
 }

@@ -291,13 +291,18 @@ impl Instance {
         let rollout = self.config().rollout_role.as_deref();
         let superuser = &self.config().superuser;
         let operators = self.operators(conf);
+        // Only a standby is read-only whatever the role does.
+        let old = self
+            .old_server()
+            .filter(|_| conf.refuse_clients && conf.upstream.is_some());
+        let preview = old.and_then(|old| old.preview_role.as_deref());
         let mut own = operators.hba;
         own.retain(|line| !self.refused().rule(line));
         let mut changed = false;
         for (name, block) in [
             (
                 "pg_hba.conf",
-                hba::rules(&self.credentials(), superuser, rollout, &own),
+                hba::rules(&self.credentials(), superuser, rollout, preview, &own),
             ),
             (
                 "pg_ident.conf",

@@ -17,6 +17,9 @@ pub const UPGRADE_ROLE: &str = "pgctl_upgrade";
 /// change of that file, whose every change has to wait for the disk.
 pub const REFUSED_FILE: &str = "pgctl.refused";
 
+/// Ends the entry of the role that tries the new cluster of an upgrade.
+pub const PREVIEW_MARK: &str = "# pgctl upgrade preview";
+
 /// What stands in it.
 pub fn refused(all: bool) -> &'static str {
     // An empty file would make the rule a wrong one.
@@ -29,13 +32,17 @@ pub fn refused(all: bool) -> &'static str {
 
 /// The lines for `pg_hba.conf`. The first match decides, so ours come first: nothing the operator writes can lock the
 /// agents out, nor let the replication role in without its password. `superuser`: whom the agent connects as, over the unix
-/// socket. `rollout`: the role that carries schema changes out.
+/// socket. `rollout`: the role that carries schema changes out. `preview`: a role that is exempt while clients are rejected.
 pub fn rules(
     credentials: &Credentials,
     superuser: &str,
     rollout: Option<&str>,
+    preview: Option<&str>,
     operator: &[String],
 ) -> String {
+    let preview = preview.map_or_else(String::new, |role| {
+        format!("host all {} all scram-sha-256 {PREVIEW_MARK}\n", quote_name(role))
+    });
     let agent = role(superuser);
     let replication = quote_name(&credentials.replication_user);
     let rewind = quote_name(&credentials.rewind_user);
@@ -54,7 +61,7 @@ pub fn rules(
          host all {rewind} all scram-sha-256\n\
          host all {UPGRADE_ROLE} all scram-sha-256\n\
          host {SLOTS_ARE_READ_IN} {replication} all scram-sha-256\n\
-         {gap}\
+         {gap}{preview}\
          local @{REFUSED_FILE} all reject\n\
          host @{REFUSED_FILE} all all reject\n"
     );
@@ -177,7 +184,7 @@ mod tests {
             outside: std::collections::BTreeMap::new(),
         };
         // `pgctl audit` relies on these positions.
-        let fallback = rules(&credentials, SUPERUSER, None, &[]);
+        let fallback = rules(&credentials, SUPERUSER, None, None, &[]);
         let from_upgrade: Vec<&str> = fallback
             .lines()
             .skip_while(|line| !line.contains(UPGRADE_ROLE))
@@ -188,6 +195,7 @@ mod tests {
             &credentials,
             SUPERUSER,
             Some("own\"er"),
+            None,
             &["local all all reject".to_owned()],
         );
         assert!(!rules.contains('#'), "{rules}");

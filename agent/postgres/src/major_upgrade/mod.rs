@@ -5,3 +5,4 @@ pub(crate) mod copy_at;
 pub(crate) mod extensions;
 pub(crate) mod pg_upgrade;
 pub(crate) mod predecessor;
+pub(crate) mod rehearsal;

@@ -377,6 +377,12 @@ impl Instance {
     ) -> Result<(), PgError> {
         let jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let config = self.config();
+        // The new control file records these, and a server that starts in recovery cannot lower them.
+        let limits = self.existing_control()?.limits;
+        let limits = format!(
+            "-c max_connections={} -c max_worker_processes={} -c max_locks_per_transaction={}",
+            limits.max_connections, limits.max_worker_processes, limits.max_locks_per_transaction
+        );
         let mut program = Program::new("pg_upgrade")
             .of(&successor.programs)
             .within(place)
@@ -389,6 +395,7 @@ impl Instance {
             .arg("--new-datadir")
             .arg(place)
             .arg(format!("--old-options={OLD_OPTIONS}"))
+            .arg(format!("--new-options={limits}"))
             .arg(format!("--old-port={}", config.port))
             // No server listens there: both are reached in the folder where the program runs.
             .arg(format!("--new-port={}", config.port ^ 1))

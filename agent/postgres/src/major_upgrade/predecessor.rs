@@ -28,6 +28,9 @@ pub struct OldServer {
     pub data_dir: PathBuf,
     /// The options that make `initdb` create a cluster like the old one.
     pub initdb: Vec<String>,
+    /// May log in to the new standbys before the cutover.
+    #[serde(default)]
+    pub preview_role: Option<String>,
 }
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;

@@ -114,6 +114,17 @@ impl Instance {
         }
     }
 
+    /// The postmaster does not signal a child that it started during the shutdown, and waits up to `authentication_timeout`
+    /// for its client's startup packet, which fencing may drop. Such a child has not set its title yet.
+    fn disconnect_silent_clients(&self) {
+        for child in self.children() {
+            let title = child.title();
+            if !title.is_empty() && !title.starts_with("postgres: ") {
+                child.signal(Signal::SIGTERM);
+            }
+        }
+    }
+
     /// Waits until the postmaster and all other processes of the server are gone. The last one is usually its log
     /// collector.
     ///
@@ -123,8 +134,11 @@ impl Instance {
         let mut progress = WriteProgress::of(&["checkpointer", "startup", "archiver"]);
         let mut postmaster = self.postmaster();
         loop {
-            if self.process().pid().is_some() {
-                let _ = tokio::time::timeout(SLOW_POLL, postmaster.changed()).await;
+            if let Some(running) = self.process().current() {
+                let waited = tokio::time::timeout(SLOW_POLL, postmaster.changed()).await;
+                if waited.is_err() && running.is_stopping() {
+                    self.disconnect_silent_clients();
+                }
             } else {
                 let left = self.target().processes();
                 if left.as_ref().is_ok_and(Vec::is_empty) {

@@ -45,6 +45,7 @@ async fn bring(
                 Ok(Stored::Written(_) | Stored::Already | Stored::Mended(_)) => {
                     said.lock().expect("no panic").push((place, number));
                 }
+                Ok(Stored::Superseded(damage)) => panic!("an intact segment is reported: {damage}"),
                 Err(error) if differs(&error) => {}
                 Err(error) => return Err(error),
             }

@@ -229,6 +229,15 @@ fn the_newest_that_was_proven_stays() {
 }
 
 #[test]
+fn the_newest_backup_without_damaged_pages_stays() {
+    let mut scene = week();
+    for entry in &mut scene.backups {
+        entry.damaged_pages = ["b5", "b6"].contains(&entry.id.as_str());
+    }
+    assert_eq!(scene.outcome(&last(1)).0, "b4 b6");
+}
+
+#[test]
 fn a_chain_counts_once_and_stays_whole() {
     let backups = vec![
         backup("f1", 1, 10),

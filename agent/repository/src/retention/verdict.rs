@@ -44,7 +44,7 @@ pub enum Reason {
     Pinned(Option<i64>),
     /// A legal hold.
     Held,
-    /// Nothing newer is complete.
+    /// Nothing newer is complete and free of damaged pages.
     Newest,
     /// Nothing newer was proven by a restore.
     NewestProven,
@@ -159,7 +159,8 @@ impl Docket<'_> {
         let proven = |entry: &Catalogue| self.facts.proofs.iter().any(|proof| proof.backup == entry.id);
         let proven_on_line = self.newest(|entry| proven(entry) && self.on_current_line(entry));
         let newest_proven = proven_on_line.or_else(|| self.newest(proven));
-        for id in newest.into_iter().chain(on_line) {
+        let intact = self.newest(|entry| !entry.damaged_pages && self.on_current_line(entry));
+        for id in newest.into_iter().chain(on_line).chain(intact) {
             self.keep(&id, Reason::Newest);
         }
         if let Some(id) = newest_proven {

@@ -173,6 +173,10 @@ pub async fn verify(
         progress,
         verified,
         found,
+        histories: there
+            .iter()
+            .flat_map(|it| it.histories.values().cloned())
+            .collect(),
     };
     // A share has single parts; only of a whole archive the files can be told.
     let whole: &[&Catalogue] = if share.is_none() { &wanted } else { &[] };

@@ -11,8 +11,9 @@ use crate::repository::Repository;
 use crate::store::Listed;
 use crate::tablespaces::Seen;
 use crate::tar::{Entry, EntryKind, Visitor, Walker};
+use crate::wal_check::{OpenRecord, check_records};
 use crate::wal_name::Segment;
-use agent_core::pg::SystemId;
+use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use futures::StreamExt;
 use std::collections::BTreeSet;
 
@@ -29,6 +30,8 @@ pub(super) struct Reading<'a, P> {
     pub progress: P,
     pub verified: Verified,
     pub found: Findings,
+    /// The last segment of a timeline is incomplete.
+    pub histories: Vec<TimelineHistory>,
 }
 
 impl<P: FnMut(u64, u64)> Reading<'_, P> {
@@ -50,11 +53,15 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
             let looked = look(repository, line, &key).await;
             (key, bytes, looked)
         });
-        let mut reads = futures::stream::iter(reads).buffer_unordered(AT_ONCE);
+        // In order, because a WAL record can continue in the next segment.
+        let mut reads = futures::stream::iter(reads).buffered(AT_ONCE);
+        let mut open = None;
         while let Some((key, bytes, looked)) = reads.next().await {
             self.tell(bytes);
-            if let Err((wrong, why)) = looked {
-                self.found.add(&key, wrong, why);
+            match looked {
+                Ok(Some((segment, content))) => open = self.check_wal(&key, segment, &content, open),
+                Ok(None) => {}
+                Err((wrong, why)) => self.found.add(&key, wrong, why),
             }
         }
         for entry in whole {
@@ -62,6 +69,30 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
         }
         self.verified.findings = self.found.found.into_values().collect();
         self.verified
+    }
+
+    fn check_wal(
+        &mut self,
+        key: &str,
+        segment: Segment,
+        content: &[u8],
+        before: Option<(TimelineId, OpenRecord)>,
+    ) -> Option<(TimelineId, OpenRecord)> {
+        let before = before.filter(|(timeline, _)| *timeline == segment.timeline);
+        match check_records(
+            segment.start(content.len() as u64),
+            content,
+            before.map(|(_, open)| open),
+        ) {
+            Ok(open) => Some((segment.timeline, open?)),
+            Err(damage) => {
+                let mut ends = self.histories.iter().flat_map(|history| &history.switches);
+                if !ends.any(|switch| switch.timeline == segment.timeline && switch.end <= damage.at) {
+                    self.found.add(key, Wrong::Unsound, damage.to_string());
+                }
+                None
+            }
+        }
     }
 
     fn tell(&mut self, bytes: u64) {
@@ -184,10 +215,15 @@ async fn is_left_over(repository: &Repository, line: &Line, key: &str) -> bool {
     }
 }
 
-async fn look(repository: &Repository, line: &Line, key: &str) -> Result<(), (Wrong, String)> {
+/// Returns the content if the object is a WAL segment.
+async fn look(
+    repository: &Repository,
+    line: &Line,
+    key: &str,
+) -> Result<Option<(Segment, Vec<u8>)>, (Wrong, String)> {
     let (header, content) = match repository.read(key).await {
         Ok(read) => read,
-        Err(error) => return wrong(repository, line, key, error).await.map_or(Ok(()), Err),
+        Err(error) => return wrong(repository, line, key, error).await.map_or(Ok(None), Err),
     };
     let name = name_of(key);
     let is_wal = key.starts_with(&format!("{}/", line.wal()));
@@ -203,8 +239,9 @@ async fn look(repository: &Repository, line: &Line, key: &str) -> Result<(), (Wr
     {
         check_segment(segment, SystemId(system_id), &content)
             .map_err(|error| (Wrong::Unsound, error.to_string()))?;
+        return Ok(Some((segment, content)));
     }
-    Ok(())
+    Ok(None)
 }
 
 /// What goes by of an archive.

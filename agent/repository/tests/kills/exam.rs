@@ -1,7 +1,7 @@
 //! What must be so whenever a process was killed.
 
 use crate::life::{BACKUPS_KEPT, DUMPS_KEPT, key_of, secret};
-use crate::material::{World, line, noted, segment, starts};
+use crate::material::{Records, World, line, noted, segment_with, starts};
 use agent_core::pg::TimelineId;
 use repository::{
     Catalogue, Repository, Secret, backups, dumps, inventory, read_dump, rekey, restore_into, verify,
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 /// Looks at all that was left. With `deep`, reads everything and restores each backup.
-pub async fn examine(world: &World, deep: bool, what: &str) {
+pub async fn examine(world: &World, records: Records, deep: bool, what: &str) {
     for number in 0..2 {
         let into = world.restored(number);
         let id = fs::read_to_string(world.restored_from(number)).unwrap_or_default();
@@ -37,10 +37,10 @@ pub async fn examine(world: &World, deep: bool, what: &str) {
         let repository = Repository::open(&config).await.expect("it is a repository");
         let what = format!("{what}, {}", config.name);
         let all = backups(&repository, &line()).await.expect("each entry is whole");
-        keeps_its_word(&repository, &notes, &all, deep, &what).await;
+        keeps_its_word(&repository, &notes, &all, records, deep, &what).await;
         dumps_are_whole(&repository, &notes, &what).await;
         if deep {
-            reads_whole(&repository, &all, &what).await;
+            reads_whole(&repository, &all, records, &what).await;
         }
     }
 }
@@ -50,6 +50,7 @@ async fn keeps_its_word(
     repository: &Repository,
     notes: &[String],
     all: &[Catalogue],
+    records: Records,
     deep: bool,
     what: &str,
 ) {
@@ -94,7 +95,7 @@ async fn keeps_its_word(
             "{what}: segment {number} was archived, and is gone"
         );
         if deep && !gone {
-            let file = segment(number);
+            let file = segment_with(number, records);
             let fetched = repository.get_wal(&line(), file.name).await;
             let same = fetched.as_ref().is_ok_and(|it| it.header.hash == file.hash());
             assert!(
@@ -126,11 +127,16 @@ async fn dumps_are_whole(repository: &Repository, notes: &[String], what: &str) 
     }
 }
 
-async fn reads_whole(repository: &Repository, all: &[Catalogue], what: &str) {
+async fn reads_whole(repository: &Repository, all: &[Catalogue], records: Records, what: &str) {
     let verified = verify(repository, &line(), None, None, |_, _| {})
         .await
         .expect("reads");
-    assert_eq!(verified.findings, [], "{what}");
+    let (noise, others): (Vec<_>, Vec<_>) = verified
+        .findings
+        .into_iter()
+        .partition(|it| it.why.starts_with("WAL is damaged at"));
+    assert_eq!(others, [], "{what}");
+    assert_eq!(noise.is_empty(), records == Records::Valid, "{what}: {noise:?}");
     for entry in all {
         let folder = crate::quick_folder();
         let into = folder.path().join("data");

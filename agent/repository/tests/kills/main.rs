@@ -126,7 +126,7 @@ async fn check_released(fixture: &str) {
     copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture), &world.0);
     let made = material::noted::<String>(&world.read_notes(), "made");
     assert!(!made.is_empty(), "{fixture} has no backup");
-    exam::examine(&world, true, fixture).await;
+    exam::examine(&world, material::Records::Noise, true, fixture).await;
 }
 
 #[test]
@@ -148,7 +148,12 @@ fn whenever_it_is_killed_what_was_answered_holds() {
         let was_at = kill_one(&world.1, &mut dice);
         let what = format!("seed {seed}, round {round}, killed while {was_at}");
         *at.entry(was_at).or_default() += 1;
-        runtime.block_on(exam::examine(&world.1, round % DEEP == 0, &what));
+        runtime.block_on(exam::examine(
+            &world.1,
+            material::Records::Valid,
+            round % DEEP == 0,
+            &what,
+        ));
     }
     println!(
         "seed {seed}: {rounds} kills in {:?}, after the notes {at:?}",

@@ -89,7 +89,18 @@ pub fn source() -> Source {
     }
 }
 
+/// The segments in the released fixtures have a page header, but no valid record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Records {
+    Valid,
+    Noise,
+}
+
 pub fn segment(number: u64) -> WalFileContent {
+    segment_with(number, Records::Valid)
+}
+
+pub fn segment_with(number: u64, records: Records) -> WalFileContent {
     let segment = Segment::numbered(TimelineId(1), number, MIB);
     let mut content = vec![0; 1 << 20];
     for (at, line) in content.chunks_mut(64).enumerate() {
@@ -101,6 +112,9 @@ pub fn segment(number: u64) -> WalFileContent {
     content[8..16].copy_from_slice(&(number * MIB).to_le_bytes());
     content[24..32].copy_from_slice(&SYSTEM.0.to_le_bytes());
     content[32..36].copy_from_slice(&(1_u32 << 20).to_le_bytes());
+    if records == Records::Valid {
+        test_support::end_wal_segment(&mut content);
+    }
     WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("a segment")
 }
 

@@ -4,7 +4,7 @@ use super::Difference;
 use crate::upgrade::primary::{asked, pairs};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
 use agent_core::redact;
-use agent_postgres::Session;
+use agent_postgres::{PREVIEW_MARK, Session};
 use std::collections::BTreeMap;
 
 /// The agents set these by a server's place and role, or raise them for logical replication.
@@ -54,7 +54,8 @@ const PARAMETERS: &str = "SELECT lower(name), pending_restart FROM pg_settings";
 fn entries(setting: &str) -> String {
     format!(
         "SELECT regexp_replace(trim(line), '\\s+', ' ', 'g') FROM regexp_split_to_table(\
-         encode(pg_read_binary_file(current_setting('{setting}')), 'escape'), '\\n') line WHERE line !~ '^\\s*(#|$)'"
+         encode(pg_read_binary_file(current_setting('{setting}')), 'escape'), '\\n') line WHERE line !~ '^\\s*(#|$)' \
+         AND line NOT LIKE '%{PREVIEW_MARK}'"
     )
 }
 

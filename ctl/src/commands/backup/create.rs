@@ -114,6 +114,12 @@ fn end(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Re
             format!("backup \"{}\" failed: {}", outcome.id, progress.message),
         ));
     }
+    for warning in &outcome.warnings {
+        eprintln!(
+            "warning: the backup contains a damaged page: {}",
+            output::plain(warning)
+        );
+    }
     match format {
         Format::Json => output::json(outcome),
         Format::Table => output::line(format!(

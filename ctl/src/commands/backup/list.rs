@@ -37,6 +37,7 @@ struct Shown<'a> {
     /// When a restore of it was last proven.
     proven_unix_ms: Option<i64>,
     pins: Vec<Pin>,
+    damaged_pages: bool,
 }
 
 /// What lies beside the backups.
@@ -61,6 +62,9 @@ impl Shown<'_> {
     /// In a few words, for the table.
     fn note(&self) -> String {
         let mut notes = Vec::new();
+        if self.damaged_pages {
+            notes.push("damaged pages".to_owned());
+        }
         if let Some(parent) = self.parent {
             notes.push(format!("incremental, based on {parent}"));
         }
@@ -105,6 +109,7 @@ fn shown<'a>(entry: &'a Catalogue, all: &[Catalogue], there: &Inventory, notes: 
         parts: entry.parts.len(),
         server_version: entry.server_version,
         missing_wal,
+        damaged_pages: entry.damaged_pages,
         tablespaces: &entry.tablespaces,
         parent: entry.parent.as_deref(),
         expires_unix_ms: notes.going.get(&entry.id).copied(),

@@ -9,6 +9,7 @@ mod bad_luck;
 mod brutal;
 mod bucket;
 mod combinations;
+mod damage;
 mod disks;
 mod drivers;
 mod dumps;

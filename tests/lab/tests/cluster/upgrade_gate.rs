@@ -3,7 +3,8 @@
 use crate::archive::place;
 use crate::scene::{RECOVERY, Scene, until_value};
 use crate::upgrade_rig::{
-    before_an_upgrade, is_replaced, led, locally, logs, start, status, two_versions, until_phase, writable,
+    before_an_upgrade, is_replaced, led, locally, logs, new_servers, start, status, two_versions,
+    until_phase, writable,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, Mono, sql, verify, wait_until};
@@ -19,7 +20,6 @@ const BEFORE_START: &[(&str, &str)] = &[
     ("postgres", "CREATE ROLE app LOGIN PASSWORD 'one'; CREATE ROLE leaver; CREATE ROLE staff"),
     ("postgres", "CREATE DATABASE shop ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0"),
     ("postgres", "CREATE DATABASE golden IS_TEMPLATE true"),
-    ("postgres", "ALTER SYSTEM SET work_mem = '77MB'"),
     ("golden", "CREATE TABLE seed AS SELECT 1 AS id"),
     ("template1", "CREATE TABLE base (id int)"),
     (
@@ -29,6 +29,8 @@ const BEFORE_START: &[(&str, &str)] = &[
          CREATE POLICY own ON note USING (tenant = user);
          CREATE TABLE price (id int PRIMARY KEY, n int); INSERT INTO price VALUES (1, -1);
          ALTER TABLE price ADD CHECK (n > 0) NOT VALID; ALTER TABLE price OWNER TO leaver;
+         CREATE DOMAIN amount AS int; ALTER DOMAIN amount ADD CONSTRAINT positive CHECK (VALUE > 0) NOT VALID;
+         COMMENT ON CONSTRAINT positive ON DOMAIN amount IS 'for new rows';
          GRANT SELECT ON note TO staff; GRANT UPDATE (n) ON price TO app;
          CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM note;
          CREATE MATERIALIZED VIEW doubled AS SELECT 2 * sum(n) FROM total;
@@ -139,6 +141,9 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     let addresses = scene.cluster.pg_addresses();
     let first = writable(&addresses).await?;
     run(first, BEFORE_START).await?;
+    for server in &addresses {
+        sql::query(*server, "ALTER SYSTEM SET work_mem = '77MB'").await?;
+    }
     scene.cluster.pgctl_ok(&["backup", "create"]).await?;
     start(&scene, new, &["--replace"]).await?;
     until_phase(&scene, "following").await?;
@@ -247,8 +252,55 @@ async fn the_plan_names_tables_that_would_break_and_the_status_names_one_that_ha
         );
     }
     sql::query(primary, "DROP SCHEMA bad CASCADE").await?;
-    start(&scene, new, &[]).await?;
+    // Version 17 has removed this function.
+    let removed = "CREATE VIEW writes AS SELECT pg_stat_get_buf_written_backend();
+                   CREATE ROLE tester LOGIN PASSWORD 'secret'; GRANT ALL ON a TO tester";
+    sql::query(primary, removed).await?;
+    let (to, bin_dir) = (
+        lab::binaries::major_version(new).to_string(),
+        new.display().to_string(),
+    );
+    let rehearse = [
+        "upgrade",
+        "plan",
+        "--rehearse",
+        "--to",
+        &to,
+        "--bin-dir",
+        &bin_dir,
+    ];
+    let plan = String::from_utf8(scene.cluster.pgctl(&rehearse).await?.stdout)?;
+    ensure!(
+        plan.contains("pg_stat_get_buf_written_backend() does not exist"),
+        "{plan}"
+    );
+    sql::query(primary, "DROP VIEW writes").await?;
+    scene.cluster.pgctl_ok(&rehearse).await?;
+    let refused = start(&scene, new, &["--preview-role", "postgres"]).await.err();
+    ensure!(format!("{refused:?}").contains("is privileged"), "{refused:?}");
+    start(&scene, new, &["--preview-role", "tester"]).await?;
     until_phase(&scene, "following").await?;
+    wait_until(
+        "the preview role can read on the new standby only",
+        RECOVERY,
+        || async {
+            let mut answers = String::new();
+            for server in new_servers(&scene.cluster.pg_addresses()) {
+                let output = tokio::process::Command::new(new.join("psql"))
+                    .args(["-AtX", "-c", "SELECT pg_is_in_recovery(), count(*) FROM a"])
+                    .arg(format!(
+                        "host={} port={} dbname=postgres user=tester password=secret",
+                        server.ip(),
+                        server.port()
+                    ))
+                    .output();
+                answers += &String::from_utf8(output.await?.stdout)?;
+            }
+            ensure!(answers == "t|0\n", "{answers}");
+            Ok(())
+        },
+    )
+    .await?;
 
     let on_the_subscriber = |query: &str| {
         let mut results = scene

@@ -1,0 +1,202 @@
+//! Starts a temporary server of the new version with this server's configuration, and loads the schema into it.
+
+use crate::configuration::conf_text::{quote_setting, sql_literal};
+use crate::configuration::external_config::{portable_settings, taken_over};
+use crate::data_directory::aside::remove_tree;
+use crate::data_directory::durable_file;
+use crate::major_upgrade::predecessor::{operator_files, write_operator_file};
+use crate::processes::program::Program;
+use crate::{Instance, PgError, Successor, TreeKiller};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+const KILL_WITHIN: Duration = Duration::from_secs(15);
+/// The temporary server must not be reachable, archive, or compete for the memory of the real one.
+const ISOLATION: [(&str, &str); 12] = [
+    ("listen_addresses", ""),
+    ("port", "5432"),
+    ("unix_socket_permissions", "0700"),
+    ("archive_mode", "off"),
+    ("synchronous_standby_names", ""),
+    ("logging_collector", "off"),
+    ("log_destination", "stderr"),
+    ("lc_messages", "C"),
+    ("shared_buffers", "64MB"),
+    ("huge_pages", "off"),
+    ("fsync", "off"),
+    ("default_transaction_read_only", "off"),
+];
+
+impl Instance {
+    /// Whether `role` exists, can log in, and cannot change a standby or its machine.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn is_unprivileged(&self, role: &str) -> Result<bool, PgError> {
+        let sql = format!(
+            "SELECT count(*) FROM pg_roles r WHERE rolname = {} AND rolcanlogin AND NOT EXISTS (SELECT FROM pg_roles p \
+             WHERE (p.rolsuper OR p.rolreplication OR p.rolname ~ '^pg_(execute_server_program|.*_server_files)$') \
+             AND pg_has_role(r.oid, p.oid, 'MEMBER'))",
+            sql_literal(role)
+        );
+        let within = std::time::Duration::from_secs(10);
+        let session = self.session(&[], within).await?;
+        Ok(session.text("check a role", &sql, within).await?.as_deref() == Some("1"))
+    }
+
+    /// Returns the errors that the upgrade would meet. `least` are the parameters that it raises.
+    ///
+    /// # Errors
+    /// When the temporary directory cannot be created or removed.
+    pub async fn rehearse(
+        &self,
+        successor: &Successor,
+        least: &BTreeMap<String, u64>,
+    ) -> Result<Vec<String>, PgError> {
+        let place = successor.stage(".rehearsal");
+        self.remove_rehearsal(&place).await?;
+        let found = match self.rehearse_in(successor, &place, least).await {
+            Err(PgError::Program { program, said, .. }) => {
+                let log = os_account::read_log(place.join("server.log"), 0).unwrap_or_default();
+                let fatal = log
+                    .lines()
+                    .rev()
+                    .find_map(|line| Some(line.split_once("FATAL:  ")?.1));
+                Ok(vec![format!("{program}: {}", fatal.unwrap_or(&said))])
+            }
+            found => found,
+        };
+        self.remove_rehearsal(&place).await?;
+        found
+    }
+
+    async fn rehearse_in(
+        &self,
+        successor: &Successor,
+        place: &Path,
+        least: &BTreeMap<String, u64>,
+    ) -> Result<Vec<String>, PgError> {
+        let config = self.config();
+        let new = |name| Program::new(name).of(&successor.programs);
+        let user = format!("--username={}", config.superuser);
+        let initdb = new("initdb")
+            .arg("--pgdata")
+            .arg(place)
+            .arg(&user)
+            .arg("--auth=trust")
+            .arg("--no-sync");
+        let options = self.like_this_server(successor.major).await?;
+        self.run(options.iter().fold(initdb, Program::arg), |_| false)
+            .await?;
+
+        let mut known = BTreeSet::new();
+        let describe = |line: &str| {
+            known.extend(line.split('\t').next().map(str::to_ascii_lowercase));
+            true
+        };
+        self.run(new("postgres").arg("--describe-config"), describe)
+            .await?;
+        let (directory, least) = (place.to_owned(), least.clone());
+        self.off_thread(move |instance| instance.configure_rehearsal(&directory, &known, &least))
+            .await?;
+        let start = new("pg_ctl")
+            .arg("start")
+            .arg("--wait")
+            .arg("--pgdata")
+            .arg(place);
+        self.run(start.arg("--log").arg(place.join("server.log")), |_| false)
+            .await?;
+
+        let script = place.join("schema.sql");
+        let dump = [
+            "--schema-only",
+            "--no-subscriptions",
+            "--no-tablespaces",
+            "--no-password",
+            &user,
+            "--file",
+        ];
+        let dump = dump
+            .into_iter()
+            .fold(new("pg_dumpall"), Program::arg)
+            .arg(&script);
+        let dump = dump
+            .arg("--host")
+            .arg(&config.socket_dir)
+            .arg(format!("--port={}", config.port));
+        self.run(dump, |_| false).await?;
+        let load = [
+            "-X",
+            "-q",
+            "--dbname=postgres",
+            "--port=5432",
+            "--output=/dev/null",
+            &user,
+            "--file",
+        ];
+        let load = load.into_iter().fold(new("psql"), Program::arg).arg(&script);
+        let exists = format!("role \"{}\" already exists", config.superuser);
+        let mut errors = Vec::new();
+        let collect = |line: &str| {
+            let error = line.split_once("ERROR:  ").map(|(_, error)| error);
+            errors.extend(error.filter(|error| **error != exists).map(str::to_owned));
+            false
+        };
+        self.run(load.arg("--host").arg(place), collect).await?;
+        Ok(errors)
+    }
+
+    /// The agent leaves out the settings that the new version lacks, and so does this.
+    fn configure_rehearsal(
+        &self,
+        place: &Path,
+        known: &BTreeSet<String>,
+        least: &BTreeMap<String, u64>,
+    ) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        for (name, content) in operator_files(data_dir)? {
+            write_operator_file(data_dir, place, &name, &content)?;
+        }
+        let main = data_dir.join("postgresql.conf");
+        let mut settings = portable_settings(&main);
+        let managed = self.last_conf().map(|conf| self.operators(&conf).parameters);
+        settings.extend(
+            managed
+                .into_iter()
+                .flatten()
+                .map(|(name, value)| (name.to_ascii_lowercase(), value)),
+        );
+        settings.extend(portable_settings(&data_dir.join("postgresql.auto.conf")));
+        settings.extend(
+            least
+                .iter()
+                .map(|(name, value)| (name.clone(), value.to_string())),
+        );
+        settings.retain(|name, _| known.contains(name) || name.contains('.'));
+        settings.extend(ISOLATION.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let sockets = quote_setting(&place.display().to_string());
+        let text = format!(
+            "{}unix_socket_directories = {sockets}\n",
+            taken_over(&main, &settings)
+        );
+        durable_file::replace(&place.join("postgresql.conf"), text, 0o600).map(drop)
+    }
+
+    /// Also removes what an interrupted rehearsal has left.
+    async fn remove_rehearsal(&self, place: &Path) -> Result<(), PgError> {
+        let place = place.to_owned();
+        self.off_thread(move |instance| {
+            if !place.exists() {
+                return Ok(());
+            }
+            let killer = TreeKiller::of("rehearsal", &instance.config().node_name, &place, &place);
+            killer.kill(KILL_WITHIN).map_err(|failed| PgError::Unusable {
+                path: place.clone(),
+                why: failed.to_string(),
+            })?;
+            remove_tree(&place)
+        })
+        .await
+    }
+}

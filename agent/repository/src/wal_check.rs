@@ -1,0 +1,249 @@
+//! Verifies the page headers and record checksums of a WAL segment. PostgreSQL takes the first invalid record for the end of
+//! the WAL, so recovery would stop there without an error. The layout is that of `xlog_internal.h` and `xlogrecord.h`.
+
+use crate::wal_records::{ALIGNMENT, CONTINUES, FIRST_HEADER, HEADER, kind};
+use agent_core::pg::Lsn;
+use serde::{Deserialize, Serialize};
+
+/// `XLP_FIRST_IS_OVERWRITE_CONTRECORD`: the server crashed within a record, and has abandoned it.
+const OVERWRITES: u16 = 8;
+/// `XLP_ALL_FLAGS`
+const ALL_FLAGS: u16 = 15;
+const RECORD_HEADER: usize = 24;
+const CHECKSUM_AT: usize = 20;
+/// `XLOG_SWITCH` of `RM_XLOG_ID`. The rest of its segment is never read.
+const SWITCH: (u8, u8) = (0, 0x40);
+
+/// The first place at which recovery would stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("WAL is damaged at {at}: {fault}")]
+pub struct Damage {
+    pub at: Lsn,
+    pub fault: Fault,
+}
+
+/// An incomplete segment also ends with an invalid length or page header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Fault {
+    #[error("incorrect record checksum")]
+    Checksum,
+    #[error("invalid record length")]
+    Length,
+    #[error("invalid page header")]
+    PageHeader,
+}
+
+/// A record that continues on the next page.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    /// `None` if it began in a segment that was not checked.
+    start: Option<Lsn>,
+    header: Vec<u8>,
+    /// Of the bytes after the header.
+    checksum: u32,
+    left: usize,
+}
+
+impl Record {
+    fn new(start: Option<Lsn>, left: usize) -> Record {
+        Record {
+            start,
+            header: Vec::with_capacity(RECORD_HEADER),
+            checksum: 0,
+            left,
+        }
+    }
+
+    fn read(&mut self, bytes: &[u8]) {
+        let (header, data) = bytes.split_at(bytes.len().min(RECORD_HEADER.saturating_sub(self.header.len())));
+        self.header.extend_from_slice(header);
+        self.checksum = crc32c::crc32c_append(self.checksum, data);
+        self.left -= bytes.len();
+    }
+
+    fn is_intact(&self) -> bool {
+        let parts = self.header.split_at_checked(CHECKSUM_AT);
+        parts.is_some_and(|(covered, stored)| {
+            crc32c::crc32c_append(self.checksum, covered).to_le_bytes() == stored
+        })
+    }
+}
+
+/// The beginning of a record that continues in the next segment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenRecord {
+    next_segment: Lsn,
+    record: Record,
+}
+
+fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> u64 {
+    let field = bytes.get(at..).and_then(<[u8]>::first_chunk::<BYTES>);
+    field.map_or(0, |field| {
+        field
+            .iter()
+            .rev()
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+    })
+}
+
+/// Checks the segment that begins at `start`. `before` is the result for the previous segment; without it, a record that
+/// began there is skipped.
+///
+/// # Errors
+/// The first damage.
+pub fn check_records(
+    start: Lsn,
+    content: &[u8],
+    before: Option<OpenRecord>,
+) -> Result<Option<OpenRecord>, Damage> {
+    let mut open = before.filter(|it| it.next_segment == start).map(|it| it.record);
+    let lsn = |offset: usize| Lsn(start.0 + offset as u64);
+    let page_bytes = number::<4>(content, 36) as usize;
+    if !page_bytes.is_power_of_two() || !(1 << 10..=1 << 16).contains(&page_bytes) {
+        let fault = Fault::PageHeader;
+        return Err(Damage { at: start, fault });
+    }
+    let mut timeline = 0;
+    for (index, page) in content.chunks(page_bytes).enumerate() {
+        let offset = index * page_bytes;
+        let (flags, left) = (number::<2>(page, 2) as u16, number::<4>(page, 16) as usize);
+        let continues = flags & CONTINUES != 0;
+        let is_valid = number::<2>(page, 0) == number::<2>(content, 0)
+            && flags & !ALL_FLAGS == 0
+            && std::mem::replace(&mut timeline, number::<4>(page, 4)) <= timeline
+            && number::<8>(page, 8) == lsn(offset).0
+            && match &open {
+                Some(record) if continues => record.left == left,
+                Some(_) => flags & OVERWRITES != 0,
+                None => !continues || index == 0,
+            };
+        if !is_valid {
+            let at = open.and_then(|record| record.start).unwrap_or(lsn(offset));
+            let fault = Fault::PageHeader;
+            return Err(Damage { at, fault });
+        }
+        open = continues.then(|| open.unwrap_or_else(|| Record::new(None, left)));
+        let mut at = if index == 0 { FIRST_HEADER } else { HEADER };
+        while at < page.len() {
+            let mut record = match (open.take(), number::<4>(page, at) as usize) {
+                (Some(record), _) => record,
+                (None, length) if length >= RECORD_HEADER => Record::new(Some(lsn(offset + at)), length),
+                // The skipped rest of a record was short enough to be that of a switch.
+                (None, 0)
+                    if index == 0
+                        && continues
+                        && left < RECORD_HEADER
+                        && at <= FIRST_HEADER + RECORD_HEADER =>
+                {
+                    return Ok(None);
+                }
+                (None, _) => {
+                    let (at, fault) = (lsn(offset + at), Fault::Length);
+                    return Err(Damage { at, fault });
+                }
+            };
+            let end = page.len().min(at.saturating_add(record.left));
+            record.read(&page[at..end]);
+            at = end.next_multiple_of(ALIGNMENT);
+            match record.start {
+                _ if record.left > 0 => open = Some(record),
+                Some(at) if !record.is_intact() => {
+                    let fault = Fault::Checksum;
+                    return Err(Damage { at, fault });
+                }
+                Some(_) if kind(&record.header) == Some(SWITCH) => return Ok(None),
+                _ => {}
+            }
+        }
+    }
+    let next_segment = lsn(content.len());
+    Ok(open.map(|record| OpenRecord { next_segment, record }))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    const PAGE: usize = 8192;
+    pub(crate) const SEGMENT: usize = 1 << 20;
+
+    /// Two segments of timeline 1 from `start`, filled with records of these lengths by turns, and the records' positions.
+    pub(crate) fn wal(start: u64, system_id: u64, lengths: &[usize]) -> (Vec<u8>, Vec<usize>) {
+        let (mut bytes, mut positions) = (Vec::new(), Vec::new());
+        let begin_page = |bytes: &mut Vec<u8>, left: usize| {
+            let at = bytes.len();
+            if at.is_multiple_of(PAGE) {
+                let is_first = at.is_multiple_of(SEGMENT);
+                bytes.extend(0xD110_u16.to_le_bytes());
+                bytes.extend((u16::from(left > 0) | u16::from(is_first) << 1).to_le_bytes());
+                bytes.extend(1_u32.to_le_bytes());
+                bytes.extend((start + at as u64).to_le_bytes());
+                bytes.extend((left as u64).to_le_bytes());
+                if is_first {
+                    bytes.extend(system_id.to_le_bytes());
+                    bytes.extend([SEGMENT as u32, PAGE as u32].map(u32::to_le_bytes).concat());
+                }
+            }
+        };
+        for length in lengths.iter().cycle() {
+            if bytes.len() >= 2 * SEGMENT {
+                break;
+            }
+            let mut record = vec![7; *length];
+            record[..4].copy_from_slice(&(*length as u32).to_le_bytes());
+            let checksum =
+                crc32c::crc32c_append(crc32c::crc32c(&record[RECORD_HEADER..]), &record[..CHECKSUM_AT]);
+            record[CHECKSUM_AT..RECORD_HEADER].copy_from_slice(&checksum.to_le_bytes());
+            begin_page(&mut bytes, 0);
+            positions.push(bytes.len());
+            for (done, byte) in record.iter().enumerate() {
+                begin_page(&mut bytes, length - done);
+                bytes.push(*byte);
+            }
+            bytes.resize(bytes.len().next_multiple_of(ALIGNMENT), 0);
+        }
+        bytes.truncate(2 * SEGMENT);
+        (bytes, positions)
+    }
+
+    fn check(bytes: &[u8]) -> Result<(), Damage> {
+        let open = check_records(Lsn(0), &bytes[..SEGMENT], None)?;
+        check_records(Lsn(SEGMENT as u64), &bytes[SEGMENT..], open).map(drop)
+    }
+
+    #[test]
+    fn damage_is_found_at_the_record_that_contains_it_even_across_segments() {
+        let (intact, positions) = wal(0, 1, &[24, 20_000, 104, 8_120]);
+        assert_eq!(check(&intact), Ok(()));
+        assert!(check_records(Lsn(SEGMENT as u64), &intact[SEGMENT..], None).is_ok());
+        let in_page_headers = [PAGE, PAGE + 9, 3 * PAGE + 16, SEGMENT + 16];
+        let in_records = [40, 61, 5_000, SEGMENT - 1, SEGMENT + 41, SEGMENT + 300_000];
+        for at in in_page_headers.into_iter().chain(in_records) {
+            let mut damaged = intact.clone();
+            damaged[at] ^= 0x10;
+            let record = positions.iter().rfind(|start| **start <= at);
+            assert_eq!(
+                check(&damaged).err().map(|it| it.at.0 as usize),
+                record.copied(),
+                "{at}"
+            );
+        }
+        let mut zeroed = intact;
+        zeroed[positions[9]..SEGMENT].fill(0);
+        assert_eq!(check(&zeroed).map_err(|it| it.fault), Err(Fault::Length));
+    }
+
+    #[test]
+    fn a_switch_and_an_abandoned_record_are_not_damage() {
+        let (mut switched, _) = wal(0, 1, &[100]);
+        test_support::end_wal_segment(&mut switched);
+        assert_eq!(check_records(Lsn(0), &switched[..SEGMENT], None), Ok(None));
+
+        let (mut crashed, _) = wal(0, 1, &[20_000]);
+        crashed[SEGMENT + 2] = 2 | OVERWRITES as u8;
+        test_support::end_wal_segment(&mut crashed[SEGMENT..]);
+        assert_eq!(check(&crashed), Ok(()));
+        crashed[SEGMENT + 2] = 2;
+        assert!(check(&crashed).is_err());
+    }
+}

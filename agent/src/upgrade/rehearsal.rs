@@ -1,0 +1,56 @@
+//! `pgctl upgrade plan --rehearse`.
+
+use super::checks::{Verdict, told};
+use super::{Upgrades, programs_of};
+use agent_core::cluster::Transfer;
+use agent_core::redact;
+use agent_postgres::Successor;
+use proto::upgrade::Check;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Rehearsals share one directory.
+static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+impl Upgrades {
+    pub(super) async fn rehearse(
+        self: Arc<Self>,
+        to: u32,
+        bin_dir: Option<String>,
+        least: BTreeMap<String, u64>,
+    ) -> Check {
+        // A task of its own removes the temporary server even if the client disconnects.
+        let task = tokio::spawn(async move {
+            let _turn = ONE_AT_A_TIME.lock().await;
+            let places = self.file.places(to);
+            let (server, data_dir) = self
+                .server
+                .as_ref()
+                .zip(places.data_dir)
+                .ok_or("this node has no server")?;
+            let successor = Successor {
+                major: to,
+                programs: programs_of(bin_dir.as_deref(), to).await?,
+                data_dir,
+                state_dir: places.state_dir,
+                transfer: Transfer::Copy,
+            };
+            server
+                .rehearse(&successor, &least)
+                .await
+                .map_err(|error| error.to_string())
+        });
+        let found = task
+            .await
+            .map_err(|error| error.to_string())
+            .and_then(|found| found);
+        let found = found.unwrap_or_else(|why| vec![why]);
+        told(
+            "rehearsal",
+            "the new version accepts the configuration and the schema",
+            Verdict::Block,
+            found.iter().map(|line| redact::status_message(line)).collect(),
+            "Change these settings or objects on the old cluster. One error can cause the later ones.",
+        )
+    }
+}
