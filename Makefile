@@ -5,7 +5,7 @@ SHELL := /bin/bash -o pipefail
 
 # Warnings are errors only on this compiler, so that the new lints of a later release do not break CI.
 LINT_RUST := 1.95
-# For `make install`.
+# For `make install` and `make package`.
 PREFIX ?= /usr/local
 UNIT_DIR ?= /etc/systemd/system
 # Where the programs are. Named by the caller (in the environment, too), they are installed as they are.
@@ -16,7 +16,7 @@ help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: deps
-deps: ## Install test and demo dependencies (Debian 12; needs root or sudo)
+deps: ## Install test and demo dependencies (Debian; needs root or sudo)
 	@scripts/install-deps test
 
 .PHONY: build
@@ -84,7 +84,12 @@ bench-failover: ## Compare failover with Patroni; RUNS=5; writes bench/results/f
 	    --runs $(or $(RUNS),5) $(BENCH_ARGS)
 
 .PHONY: bench-backup
-bench-backup: ## Compare backup and restore with pgBackRest; ROUNDS=5; writes bench/results/backup.json
+bench-backup: deps ## Compare backup and restore with pgBackRest; GB=10 FILES=100000; writes bench/results/backup-scale.json
+	@$(MAKE) --no-print-directory build
+	@bench/backup-scale
+
+.PHONY: bench-archive
+bench-archive: ## Compare WAL archiving with pgBackRest; ROUNDS=5; writes bench/results/backup.json
 	@scripts/install-deps bench-backup
 	@$(MAKE) --no-print-directory build
 	@cargo build --release --locked --package bench-backup && \
@@ -103,6 +108,12 @@ bench-upgrade: deps ## Measure write downtime in a major upgrade; CUTOVERS=30; w
 	@$(MAKE) --no-print-directory build
 	@servers=$$(scripts/test-servers) && cargo build --release --locked --package bench-cluster --bin bench-upgrade && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/bench-upgrade --cutovers $(or $(CUTOVERS),30) $(BENCH_ARGS)
+
+.PHONY: package
+package: ## Build a .deb, an .rpm and a tarball in target/packages; REVISION=1 FORMATS="deb rpm tar" OUT
+	@scripts/install-deps package
+	@$(if $(filter file,$(origin BUILT)),$(MAKE) --no-print-directory build)
+	@scripts/package $(BUILT) $(or $(OUT),target/packages)
 
 .PHONY: install
 install: ## Install the binaries, systemd unit and sample configuration; DESTDIR PREFIX UNIT_DIR

@@ -1,6 +1,7 @@
 //! The one place that puts the rooms together.
 
 mod fences;
+mod health;
 mod major_upgrade;
 mod state_dir;
 
@@ -21,16 +22,17 @@ use crate::stopping::{self, EndsWith, Stoppable, consensus_failed, ended_without
 use crate::upgrade::{NodeFile, Replaced, UpgradeService, Upgrades};
 use crate::{endpoints, incarnation, notify, telemetry};
 use agent_api::control::ControlService;
-use agent_api::http::{HttpLimits, HttpServer};
+use agent_api::http::HttpServer;
 use agent_api::{Authorised, Late, Visits, listen, take_over};
 use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveService, Sight};
 use agent_consensus::{ConsensusRoom, InitialMember, RaftTiming, StartConfig, peer_server};
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::Effect;
-use agent_core::health::{HealthSnapshot, Instants};
+use agent_core::health::HealthSnapshot;
 use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
 use agent_core::timing::TimingProfile;
+use agent_fencing::kernel_lease::KernelLease;
 use agent_fencing::stonith::Stonith;
 use agent_fencing::{Fencer, Hold};
 use agent_ports::hardening;
@@ -106,19 +108,19 @@ impl Agent<'_> {
     async fn run(&self, peer: TcpListener, http: TcpListener) -> anyhow::Result<()> {
         let clock = Clock::start();
         let running = Stoppable::default();
-        let mut stop = stopping::on_signal(running.clone(), self.ends_with)?;
+        let mut stop = stopping::on_signal(running.clone(), self.ends_with, self.file)?;
         let room = ConsensusRoom::open(self.consensus_config())?;
+        let kernel_lease = self.start_kernel_lease()?;
         let server = self
             .config
             .postgres
             .as_ref()
-            .map(|postgres| self.open_server(postgres))
+            .map(|postgres| self.open_server(postgres, kernel_lease.handle().cloned()))
             .transpose()?;
         if let Some((instance, _)) = &server {
             // Set once, here.
             let _ = running.server.set(instance.clone());
         }
-        let kernel_lease = self.start_kernel_lease()?;
         let fences = Fences {
             fencer: server.as_ref().map(|(_, fencer)| fencer.clone()),
             guard: self.start_guard()?,
@@ -132,6 +134,10 @@ impl Agent<'_> {
             self.incarnation,
             fences,
         )?;
+        // A watchdog must reset the machine when the lease expires.
+        if self.config.fencing.watchdog == agent_fencing::FencePolicy::Off {
+            lease.allow_suspension(self.config.fencing.suspend);
+        }
         let guards = Guards {
             kernel_lease,
             watchdog: self.open_watchdog(&lease)?,
@@ -142,7 +148,7 @@ impl Agent<'_> {
             .map(|[certificate, key]| Door::open(certificate, key).map(Arc::new))
             .transpose()
             .context("http.certificate")?;
-        let (health, _http) = self.serve_health(http, clock, door.clone())?;
+        let (health, _http) = health::serve(self.config, http, clock, door.clone())?;
         let supervision = Late::new(room.waiting_for());
         let control = Late::new(room.waiting_for());
         let archiving = Late::new(room.waiting_for());
@@ -239,7 +245,9 @@ impl Agent<'_> {
         admitting.open(clients);
         run_task(&mut tasks, upgrades.clone().run(stop.clone()));
         run_task(&mut tasks, upgrades.clone().pass_state_on(stop.clone()));
-        let new_side = upgrades.keep_new_side(stop.clone());
+        let (to_new_agent, requests) = tokio::sync::mpsc::unbounded_channel();
+        let _ = running.new_agent.set(to_new_agent);
+        let new_side = upgrades.keep_new_side(requests, stop.clone());
         tasks.spawn(async move { Ok(new_side.await?) });
         self.tell_neighbours(&node, &stop, &mut tasks);
         if let Some(told) = told {
@@ -248,6 +256,9 @@ impl Agent<'_> {
         }
         watchman::start(&node, stop.clone())
             .context("could not start the health probe threads (check the thread limit)")?;
+        if let Some((server, postgres)) = node.server.as_ref().zip(self.config.postgres.as_ref()) {
+            tokio::spawn(server.instance.clone().limit_logs(postgres.log_max_bytes));
+        }
         tokio::spawn(crate::driver::wal_backlog::run(node.clone(), stop.clone()));
         let coordinator = Coordinator::new(node.clone());
         let overview: Arc<dyn Overview> = Arc::new(DriverOverview::new(node.clone(), coordinator.clone()));
@@ -389,6 +400,7 @@ impl Agent<'_> {
             settings: config.bootstrap.clone(),
             refuses_clients: config.cluster.refuses_clients,
             awaits_data: config.cluster.awaits_data,
+            join_only: config.cluster.join_only,
             follows: config.cluster.follows.clone(),
             timing: if wan { RaftTiming::WAN } else { RaftTiming::LAN },
             // Not the count of starts, which begins anew in an empty state directory: two agents of one name would pass
@@ -398,7 +410,11 @@ impl Agent<'_> {
         }
     }
 
-    fn open_server(&self, postgres: &Postgres) -> anyhow::Result<(Instance, Fencer)> {
+    fn open_server(
+        &self,
+        postgres: &Postgres,
+        kernel: Option<KernelLease>,
+    ) -> anyhow::Result<(Instance, Fencer)> {
         let config = server_config(self.config, postgres, self.wal_commands(postgres)?);
         let instance = Instance::open(config, credentials(&ClusterState::default()))?;
         if let Some(old) = self.file.beside.as_ref().and_then(|it| it.old_server.clone()) {
@@ -407,9 +423,12 @@ impl Agent<'_> {
         if let Some(secret) = &self.connector.trust.credentials {
             instance.set_certificate(secret.server_certificate(&names_of_server(self.config, postgres))?)?;
         }
-        let killer = instance.killer();
+        let (killer, kill) = (instance.killer(), kill_by(instance.killer(), Rule::Fence));
         let fencer = Fencer::start(Hold {
-            kill: kill_by(instance.killer(), Rule::Fence),
+            kill: Box::new(move |within| {
+                kernel.iter().for_each(KernelLease::reset_connections);
+                kill(within)
+            }),
             only_finishes: Box::new(move || killer.only_finishes()),
         })
         .context("could not start the fencing thread (check the thread limit)")?;
@@ -459,37 +478,6 @@ impl Agent<'_> {
         Archive::start(config, Arc::new(instance.clone()), sight)
             .map(Some)
             .context("could not start the archive threads (check the thread limit)")
-    }
-
-    fn serve_health(
-        &self,
-        listener: TcpListener,
-        clock: Clock,
-        door: Option<Arc<Door>>,
-    ) -> anyhow::Result<(watch::Sender<Arc<HealthSnapshot>>, HttpServer)> {
-        let nothing = HealthSnapshot {
-            node: Default::default(),
-            name: self.config.node.name.clone(),
-            state: Arc::new(ClusterState::default()),
-            probe: None,
-            last_known: Default::default(),
-            lease: None,
-            gate_open: false,
-            fencing: false,
-            heartbeat: clock.now(),
-            view: Arc::default(),
-            raft_leader: None,
-            log_writes: None,
-            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-        };
-        let (sender, receiver) = watch::channel(Arc::new(nothing));
-        let now = Arc::new(move || Instants {
-            reading: lease::clock::read(),
-            mono: clock.now(),
-        });
-        let server = HttpServer::start(listener, door, HttpLimits::default(), receiver, now)
-            .context("could not start the HTTP server")?;
-        Ok((sender, server))
     }
 
     #[expect(

@@ -4,7 +4,7 @@ use crate::config::{Log, LogFormat};
 use crate::lease::clock;
 use crate::telemetry;
 use agent_core::sabotage::Rule;
-use agent_fencing::guard::{self, Duties};
+use agent_fencing::guard::{self, Duties, Freezer};
 use agent_fencing::{Ended, Kill};
 use agent_postgres::TreeKiller;
 use clap::Args;
@@ -73,9 +73,26 @@ impl GuardArguments {
             state_dir: self.state_dir.clone(),
             now: clock::read,
             look_up: Box::new(move || known.look_up()),
+            freezer: Box::new(CgroupFreezer(killer.clone())),
             kill: kill_by(killer, Rule::Guard),
         })?;
         Ok(())
+    }
+}
+
+struct CgroupFreezer(TreeKiller);
+
+impl Freezer for CgroupFreezer {
+    fn is_available(&self) -> bool {
+        !Rule::Guard.is_off() && self.0.can_freeze()
+    }
+
+    fn freeze(&self) -> Result<(), String> {
+        self.0.freeze().map_err(|error| error.to_string())
+    }
+
+    fn thaw(&self) {
+        self.0.thaw();
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod app;
 pub mod config;
+pub mod container;
 pub mod credentials;
 pub mod driver;
 pub mod endpoints;

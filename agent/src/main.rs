@@ -4,7 +4,7 @@ use agent::config::{self, ConfigError, Loaded};
 use agent::guard_command::GuardArguments;
 use agent::server_config::server_config;
 use agent::upgrade::{Beside, NodeFile, Replaced, retire_old_server};
-use agent::{app, credentials, telemetry};
+use agent::{app, container, credentials, telemetry};
 use agent_consensus::TooOld;
 use agent_consensus::store::OpenError;
 use agent_postgres::refused_settings;
@@ -13,6 +13,8 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
+
+const DEFAULT_CONFIG: &str = "/etc/pgctl/node.toml";
 
 /// Manage one node of a highly available PostgreSQL cluster
 #[derive(Parser)]
@@ -28,9 +30,12 @@ Examples:
 struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Node configuration file (TOML)
-    #[arg(long, value_name = "FILE", default_value = "/etc/pgctl/node.toml")]
+    /// Node configuration file (TOML). The default file is optional if PGCTL_NODE__NAME is set
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
     config: PathBuf,
+    /// Supervise the agent, and stop PostgreSQL after a switchover on SIGTERM (the default for process 1)
+    #[arg(long)]
+    container: bool,
     /// Check the configuration, report any errors, and exit
     #[arg(long)]
     check_config: bool,
@@ -49,7 +54,11 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let mut arguments = Arguments::parse();
+    let has_no_file = arguments.config.as_os_str() == DEFAULT_CONFIG && !arguments.config.exists();
+    if has_no_file && std::env::var_os("PGCTL_NODE__NAME").is_some() {
+        arguments.config = "/dev/null".into();
+    }
     if let Some(Command::Guard(arguments)) = &arguments.command {
         return match arguments.run() {
             Ok(()) => ExitCode::SUCCESS,
@@ -80,6 +89,15 @@ fn main() -> ExitCode {
     }
     if arguments.check_config {
         return check(&loaded);
+    }
+    if (arguments.container || std::process::id() == 1) && std::env::var_os(container::SUPERVISED).is_none() {
+        return container::supervise().map_or_else(
+            |error| {
+                telemetry::complain(format!("pgctl-agent: could not supervise the agent: {error}"));
+                ExitCode::FAILURE
+            },
+            ExitCode::from,
+        );
     }
     if let Err(error) = telemetry::start(&loaded.config.log) {
         telemetry::complain(format!("pgctl-agent: {error}"));
@@ -136,6 +154,10 @@ fn check(loaded: &Loaded) -> ExitCode {
                 "PostgreSQL rejects these settings:\n  {}",
                 refused.join("\n  ")
             ));
+            return ExitCode::from(ConfigError::EXIT_CODE);
+        }
+        Some(Err(error @ agent_postgres::PgError::UnsupportedVersion { .. })) => {
+            telemetry::complain(error);
             return ExitCode::from(ConfigError::EXIT_CODE);
         }
         Some(Err(error)) => {

@@ -29,6 +29,7 @@ pub fn server_config(
         tablespace_map: postgres.tablespace_map.clone(),
         wal_dir: postgres.wal_dir.clone(),
         environment_file: postgres.environment_file.clone(),
+        initdb_options: postgres.initdb_options.clone(),
         wal_commands,
         state_dir: config.node.state_dir.clone(),
     }

@@ -2,15 +2,17 @@
 //! server is stopped in order, and a primary hands over first.
 
 use crate::driver::node::Node;
-use crate::{driver, notify};
+use crate::upgrade::{NewAgentRequest, NodeFile};
+use crate::{config, container, credentials, driver, notify};
 use agent_core::view::WatchdogState;
 use agent_fencing::kernel_lease::{Gate, Place};
 use agent_ports::service_manager;
 use agent_postgres::Instance;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// What there is to stop, as soon as it is known.
 #[derive(Clone, Default)]
@@ -19,10 +21,20 @@ pub struct Stoppable {
     pub server: Arc<OnceLock<Instance>>,
     /// This node, from the moment on in which it is in its cluster and looks after the server.
     pub node: Arc<OnceLock<Arc<Node>>>,
+    /// The new cluster's agent during a major upgrade.
+    pub new_agent: Arc<OnceLock<mpsc::UnboundedSender<NewAgentRequest>>>,
 }
 
 impl Stoppable {
+    fn tell_new_agent(&self, request: NewAgentRequest) {
+        // Without a receiver there is no such agent.
+        let _ = self.new_agent.get().map(|requests| requests.send(request));
+    }
+
     async fn stop(&self) {
+        let (done, is_done) = oneshot::channel();
+        self.tell_new_agent(NewAgentRequest::ShutDown(done));
+        let _ = is_done.await;
         match (self.node.get(), self.server.get()) {
             (Some(node), _) => driver::leave(node).await,
             (None, Some(server)) => driver::shut_server(server).await,
@@ -42,7 +54,7 @@ pub enum EndsWith {
 
 /// Comes back when standard input is at its end; never, if that is nobody's word. Any input asks to stop the server too.
 async fn left_alone(ends_with: EndsWith) -> bool {
-    let (sender, ended) = tokio::sync::oneshot::channel();
+    let (sender, ended) = oneshot::channel();
     if ends_with == EndsWith::StandardInput {
         // Not on the runtime's own threads, which would be waited for at the end.
         std::thread::spawn(move || {
@@ -55,27 +67,86 @@ async fn left_alone(ends_with: EndsWith) -> bool {
     }
 }
 
-/// Becomes true after SIGTERM or SIGINT, when the agent may end.
+/// The settings that a reload never changes: a mistake in them passes validation, but keeps the agent from starting.
+fn identity(config: &config::NodeConfig) -> String {
+    let server = config
+        .postgres
+        .as_ref()
+        .map(|it| (&it.data_dir, &it.bin_dir, &it.os_user, it.listen));
+    let names = (&config.cluster.name, &config.node.name, &config.node.state_dir);
+    format!(
+        "{:?}",
+        (
+            names,
+            config.peer.listen,
+            config.http.listen,
+            &config.http_tls,
+            server
+        )
+    )
+}
+
+/// Reloads the server's configuration on each SIGHUP. Returns when the agent should restart to apply a changed node file.
+async fn reload_on(
+    mut hangups: Signal,
+    running: &Stoppable,
+    path: &Path,
+    in_effect: Option<String>,
+    fixed: String,
+) {
+    loop {
+        hangups.recv().await;
+        running.tell_new_agent(NewAgentRequest::Reload);
+        if let Some(server) = running.server.get()
+            && let Err(error) = server.read_configuration().await
+        {
+            tracing::warn!(%error, "could not reload the PostgreSQL configuration");
+        }
+        match config::load(path, config::process_environment()) {
+            Err(error) => tracing::error!("keeping the current node configuration: {error}"),
+            Ok(_) if limits::read_to_string(path).ok() == in_effect => {
+                tracing::info!("reloaded the configuration")
+            }
+            Ok(new)
+                if container::is_supervised()
+                    && identity(&new.config) == fixed
+                    && credentials::trust(&new.config.security).is_ok() =>
+            {
+                return tracing::info!("restarting to apply the node configuration");
+            }
+            Ok(_) => tracing::warn!("the node configuration has changed; restart the agent to apply it"),
+        }
+    }
+}
+
+/// Becomes true after a signal to stop, when the agent may end.
 ///
 /// # Errors
 /// If the signals cannot be waited for.
-pub fn on_signal(running: Stoppable, ends_with: EndsWith) -> anyhow::Result<watch::Receiver<bool>> {
+pub fn on_signal(
+    running: Stoppable,
+    ends_with: EndsWith,
+    file: &NodeFile,
+) -> anyhow::Result<watch::Receiver<bool>> {
     let (sender, receiver) = watch::channel(false);
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut shutdown = signal(SignalKind::from_raw(container::SHUTDOWN as i32))?;
+    let hangups = signal(SignalKind::hangup())?;
+    let (path, in_effect) = (file.path.clone(), limits::read_to_string(&file.path).ok());
+    let fixed = identity(&file.config);
     tokio::spawn(async move {
-        let moves = tokio::select! {
-            _ = terminate.recv() => false,
-            _ = interrupt.recv() => false,
-            moves = left_alone(ends_with) => moves,
+        let mut why = tokio::select! {
+            _ = terminate.recv() => None,
+            _ = interrupt.recv() => None,
+            _ = shutdown.recv() => Some("container is stopping"),
+            () = reload_on(hangups, &running, &path, in_effect, fixed) => None,
+            moves = left_alone(ends_with) => moves.then_some("the old cluster's agent is stopping this node"),
         };
-        let asked = tokio::task::spawn_blocking(service_manager::stops_the_machine).await;
-        if moves || matches!(asked, Ok(true)) {
-            let why = if moves {
-                "node is moving to other ports"
-            } else {
-                "host is shutting down"
-            };
+        if let Ok(true) = tokio::task::spawn_blocking(service_manager::stops_the_machine).await {
+            why = why.or(Some("host is shutting down"));
+        }
+        if let Some(why) = why {
             tracing::info!("{why}: stopping PostgreSQL, after a switchover if it is the primary");
             tokio::select! {
                 () = running.stop() => {}
@@ -85,6 +156,11 @@ pub fn on_signal(running: Stoppable, ends_with: EndsWith) -> anyhow::Result<watc
             tracing::info!(
                 "received stop request; PostgreSQL keeps running (a primary only until its lease expires)"
             );
+            if let Some(node) = running.node.get().filter(|node| node.lease.status().valid())
+                && let Ok(false) = tokio::task::spawn_blocking(service_manager::stops_this_service).await
+            {
+                node.lease.prepare_restart().await;
+            }
         }
         sender.send_replace(true);
         sender.closed().await;
@@ -112,7 +188,11 @@ pub async fn consensus_failed(node: &Node) -> anyhow::Error {
 pub async fn give_up(node: &Node) {
     let status = node.lease.status();
     node.lease.stop_renewing(status.epoch);
-    if let (Some(server), Some(_)) = (&node.server, status.deadline) {
+    if let Some(server) = node
+        .server
+        .as_ref()
+        .filter(|_| status.deadline.is_some() || status.suspended)
+    {
         // What does not end in this time is the guard's.
         let _ = tokio::time::timeout(Duration::from_secs(10), server.fencer.end_server(status.epoch)).await;
     }

@@ -44,6 +44,7 @@ fn take_over(fixture: &str) {
         settings: Settings::default(),
         refuses_clients: false,
         awaits_data: false,
+        join_only: false,
         follows: None,
         timing: RaftTiming::LAN,
         start_id: 1,

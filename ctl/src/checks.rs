@@ -75,6 +75,12 @@ pub struct Common {
     threshold: Severity,
 }
 
+impl Common {
+    pub fn names_a_server(&self) -> bool {
+        !self.string.is_empty()
+    }
+}
+
 #[derive(Serialize)]
 struct Finding {
     id: &'static str,

@@ -2,9 +2,9 @@
 
 use crate::commands::{
     access, audit, backup, completions, config, context, ddl, doctor, dsn, dump, events, explain, failover,
-    fence, generate, history, import, list, maintenance, member, pause, ping, procedure, psql, publication,
-    reinit, reload, repo, restart, restore, resume, role, secret, site, status, subscription, switchover,
-    top, topology, unfence, upgrade, version, wal,
+    fence, generate, history, import, list, logs, maintenance, man, member, pause, ping, procedure, psql,
+    publication, reinit, reload, repo, restart, restore, resume, role, secret, setup, site, status,
+    subscription, switchover, top, topology, unfence, upgrade, version, wal,
 };
 use crate::failure::{EXIT_CODES, Failure};
 use crate::output::Format;
@@ -26,15 +26,23 @@ Examples:
 /// The command overview of `pgctl --help`: each task with its commands and their summaries.
 const GROUPS: &[(&str, &[(&str, &str)])] = &[
     (
+        "Installation",
+        &[
+            ("init", "Create a cluster with this machine as its first node"),
+            ("join", "Add this machine to a cluster"),
+        ],
+    ),
+    (
         "Monitoring",
         &[
             ("status", "Show cluster health and current problems"),
             ("list", "List members with their role, state, timeline and lag"),
             ("topology", "Show the replication topology as a tree"),
-            ("top", "Show a live view of members, WAL rate and events"),
+            ("top", "Show a live view of safety, members, lag and events"),
             ("explain", "Explain the cluster's decisions and what blocks them"),
             ("events", "Show or follow recent cluster events"),
             ("history", "Show the history of failovers and switchovers"),
+            ("logs", "Show the agent's and the server's logs on this node"),
         ],
     ),
     (
@@ -111,6 +119,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("context", "Save agent addresses for later commands"),
             ("completions", "Print a shell completion script"),
+            ("man", "Write the manual pages"),
             ("version", "Show the versions of pgctl and the agents"),
             ("help", "Show help for a command"),
         ],
@@ -188,6 +197,9 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    Init(setup::InitArgs),
+    Join(setup::JoinArgs),
+    Logs(logs::Args),
     List(list::Args),
     Topology(topology::Args),
     Status(status::Args),
@@ -230,6 +242,7 @@ pub enum Command {
     Upgrade(upgrade::Args),
     Site(site::Args),
     Completions(completions::Args),
+    Man(man::Args),
     Version(version::Args),
 }
 

@@ -159,6 +159,7 @@ fn of_this_machine(file: &Path) -> Vec<String> {
     limits::read_to_string(file)
         .ok()
         .and_then(|text| parse(text.trim().split(',')).ok())
+        .or_else(|| parse([std::env::var("PGCTL_PEER__LISTEN").ok()?.as_str()]).ok())
         .unwrap_or_else(|| vec![format!("127.0.0.1:{DEFAULT_PORT}")])
 }
 

@@ -8,6 +8,8 @@ mod cli;
 mod commands;
 mod context;
 mod failure;
+mod keyboard;
+mod local_node;
 mod new_file;
 mod output;
 mod pg_tools;

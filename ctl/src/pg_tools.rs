@@ -10,7 +10,7 @@ pub struct PostgresSection {
     pub os_user: Option<String>,
     superuser: Option<String>,
     bin_dir: Option<PathBuf>,
-    data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// The binaries of the versions that have replaced the configured one.
     #[serde(skip)]
     newer_bin_dirs: Vec<PathBuf>,
@@ -93,7 +93,7 @@ fn is_libpq_variable(name: &str) -> bool {
     name == "PGCONNECT_TIMEOUT" || (name.starts_with("PG") && !name.contains('_'))
 }
 
-fn major_version(bin_dir: &Path) -> Option<u32> {
+pub fn major_version(bin_dir: &Path) -> Option<u32> {
     let output = command(&bin_dir.join("postgres"))
         .arg("--version")
         .output()

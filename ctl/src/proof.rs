@@ -14,7 +14,8 @@ const USUAL_FILE: &str = "/etc/pgctl/cluster.key";
 pub fn file(given: Option<&Path>, cluster: Option<&str>) -> (PathBuf, bool) {
     // What is wrong with a context is told where the agents are looked for in it.
     let of_context = || context::load(cluster).ok()??.secret_file;
-    match given.map(Path::to_owned).or_else(of_context) {
+    let of_agent = || std::env::var_os("PGCTL_SECURITY__SECRET_FILE").map(PathBuf::from);
+    match given.map(Path::to_owned).or_else(of_context).or_else(of_agent) {
         Some(named) => (named, true),
         None => (USUAL_FILE.into(), false),
     }

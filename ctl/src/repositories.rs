@@ -1,9 +1,9 @@
 //! Reading repositories without any agent: a restore must work when none is left.
 
 use crate::failure::Failure;
+use crate::local_node;
 use crate::output::plain;
 use crate::pg_tools::PostgresSection;
-use agent_core::redact;
 use repository::{Catalogue, Line, Repository, RepositoryConfig, readable_backups};
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -81,22 +81,9 @@ impl Opened {
 
 impl Which {
     fn parse(&self) -> Result<NodeFile, Failure> {
-        let shown = self.config.display();
-        let text = limits::read_to_string(&self.config).map_err(|error| {
-            let hint = match error.kind() {
-                std::io::ErrorKind::PermissionDenied => {
-                    "run pgctl with sudo, or specify a file with --config"
-                }
-                _ => "specify a file with --config",
-            };
-            Failure::usage(format!("could not read file \"{shown}\": {error}; {hint}"))
-        })?;
-        toml::from_str(&text).map_err(|error| {
-            Failure::usage(format!(
-                "could not parse file \"{shown}\": {}",
-                redact::toml_error(error.message())
-            ))
-        })
+        let file = local_node::read(&self.config)?;
+        file.try_into()
+            .map_err(|error| local_node::unparsable(&self.config, &error))
     }
 
     /// The file's `[postgres]` section, or the defaults if there is none.

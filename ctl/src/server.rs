@@ -1,6 +1,7 @@
 //! Adapts `pg-client` to the command line: defaults, warnings and error ids.
 
 use crate::failure::Failure;
+use crate::local_node::LocalServer;
 use pg_client::conninfo::{ConninfoError, Environment, Options};
 use pg_client::{Client, Rows, Target};
 
@@ -17,14 +18,31 @@ pub fn target(given: &Options) -> Result<Target, ConninfoError> {
 }
 
 /// The servers that a connection string names.
-pub struct Server(Target);
+pub struct Server(Target, Option<LocalServer>);
 
 impl Server {
-    /// Parses a connection string or a database name, without connecting.
+    /// Parses a connection string or a database name, without connecting. For root, the default is this node's server.
     pub fn of(string: &str) -> Result<Server, Failure> {
-        let resolved = Options::of_pairs([("dbname", string)]).and_then(|given| target(&given));
-        let resolved = resolved.map_err(|error| Failure::usage(error.to_string()))?;
-        Ok(Server(resolved.with_default("connect_timeout", "10")))
+        let resolve = || {
+            let mut given = Options::of_pairs([("dbname", string)])?;
+            let is_chosen = ["host", "hostaddr", "port", "user", "service"]
+                .iter()
+                .any(|name| given.get(name).is_some());
+            let local = LocalServer::for_root().filter(|_| !is_chosen);
+            if let Some(local) = &local {
+                given.set("host", local.socket_dir.clone())?;
+                given.set("port", local.port.clone())?;
+                given.set("user", local.superuser.clone())?;
+                if given.get("dbname").is_none_or(str::is_empty) && std::env::var_os("PGDATABASE").is_none() {
+                    given.set("dbname", "postgres".to_owned())?;
+                }
+            }
+            Ok(Server(
+                target(&given)?.with_default("connect_timeout", "10"),
+                local,
+            ))
+        };
+        resolve().map_err(|error: ConninfoError| Failure::usage(error.to_string()))
     }
 
     /// Opens a session with the first suitable host, in `dbname` if specified.
@@ -33,7 +51,12 @@ impl Server {
             Some(dbname) => self.0.clone().with("dbname", dbname),
             None => self.0.clone(),
         };
-        let connection = Box::pin(target.connect()).await.map_err(no_session)?;
+        let connect = Box::pin(target.connect());
+        let connection = match &self.1 {
+            Some(local) => local.as_account(connect).await?,
+            None => connect.await,
+        };
+        let connection = connection.map_err(no_session)?;
         Client::new(connection).await.map_err(no_session)
     }
 }
@@ -42,7 +65,7 @@ fn no_session(error: impl std::fmt::Display) -> Failure {
     Failure::Refused {
         id: "no-session".to_owned(),
         message: format!("could not connect to the server, no session was established: {error}"),
-        next: "Check the connection string, which has the same format as in psql. For peer authentication, run \"sudo -u postgres pgctl ...\" on the server's machine.".to_owned(),
+        next: "Check the connection string, which has the same format as in psql. On a node, run \"sudo pgctl ...\" to connect to its server as the superuser.".to_owned(),
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod codec;
 mod enums;
+pub mod reachability;
 
 pub use enums::{FillEnums, Named};
 

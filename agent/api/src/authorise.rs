@@ -117,10 +117,14 @@ async fn admit(
     let (head, body) = request.into_parts();
     let (needed, method) = needed(head.uri.path());
     // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
-    let audited = needed != Role::Viewer || method == "CheckSettings";
+    let mut audited = needed != Role::Viewer || method == "CheckSettings";
     let permitted = may(visitor.caller.role, needed);
     let trusted = permitted && !visits.is_revoked(&visitor.caller);
     let read = arguments::read(head.uri.path(), body, trusted.then_some(visitor.caller.role)).await;
+    // A comparison takes one request per table. It is recorded, and counted against the rate limit, by its first.
+    let continues =
+        |fields: &serde_json::Value| fields["after_table"].as_str().is_some_and(|it| !it.is_empty());
+    audited &= !(method == "Compare" && read.as_ref().is_ok_and(|(_, decoded)| continues(&decoded.fields)));
     // Verify after reading: a client can delay the body until its credential has expired.
     let checked = visits.verify(&visitor.caller).and_then(|()| {
         if !permitted {
@@ -261,7 +265,7 @@ fn needed(path: &str) -> (Role, String) {
         (
             "pgctl.control.v1.Control",
             "ChangeSettings" | "AddMember" | "RemoveMember" | "TagMember" | "ConfirmOff" | "ChangeAccess"
-            | "ChangePasswords" | "DirectSite",
+            | "ChangePasswords" | "DirectSite" | "CheckReachability",
         )
         | ("pgctl.archive.v1.Archive", "RestoreCluster")
         | ("pgctl.rollout.v1.Rollout", "Trace" | "Start" | "Direct" | "Janitor")

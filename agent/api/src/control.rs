@@ -447,6 +447,15 @@ impl Control for ControlService {
             .map(Response::new)
     }
 
+    async fn check_reachability(
+        &self,
+        request: Request<wire::CheckReachabilityRequest>,
+    ) -> Result<Response<wire::Reachability>, Status> {
+        access::reachability(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
     async fn get_audit(
         &self,
         request: Request<wire::GetAuditRequest>,

@@ -100,6 +100,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
         restart,
         last_restart,
         site: site::describe(&state, &view),
+        safety: Some(facts.safety()),
         clients_refused: state.clients.refused.clone().unwrap_or_default(),
         feature_level: Some(feature_level(&state, &view, consensus, |node| {
             overview.report_age(node)
@@ -117,6 +118,37 @@ struct Facts<'a> {
 impl Facts<'_> {
     fn report(&self, node: NodeId) -> Option<&NodeReport> {
         self.view.reports.get(&node).map(|(_, report)| &**report)
+    }
+
+    fn safety(&self) -> wire::Safety {
+        let recent = self
+            .state
+            .settings
+            .timing
+            .lease()
+            .max(agent_core::health::PROBE_MAX_AGE);
+        let is_recent = |node| self.overview.report_age(node).is_some_and(|age| age <= recent);
+        let safety =
+            agent_core::health::assess(self.state, |node| self.report(node).filter(|_| is_recent(node)));
+        let losses = safety.losses.into_iter().map(|loss| wire::Loss {
+            lost: loss.lost,
+            survived: loss.survived,
+            consequence: loss.consequence.to_owned(),
+        });
+        let recoverable = safety.recoverable.as_ref();
+        wire::Safety {
+            available: safety.available,
+            warnings: safety.warnings,
+            losses: losses.collect(),
+            recoverable_from_unix_ms: recoverable.map(|period| period.from.0),
+            recoverable_to_unix_ms: recoverable.and_then(|period| Some(period.to?.0)),
+            backups_unix_ms: recoverable
+                .iter()
+                .flat_map(|period| &period.backups)
+                .map(|at| at.0)
+                .collect(),
+            last_drill_unix_ms: safety.last_drill.map(|at| at.0),
+        }
     }
 
     fn writable(&self) -> bool {
@@ -209,6 +241,7 @@ impl Facts<'_> {
             guard: fencing.map(|fencing| fence_layer(&fencing.guard)),
             kernel_lease: fencing.map(|fencing| fence_layer(&fencing.kernel_lease)),
             open_port: report.and_then(|report| report.open_port),
+            longest_silence_ms: report.and_then(|report| report.silences_ms.iter().map(|(_, ms)| *ms).max()),
             maintenance_until_unix_ms: self.state.maintenance_until.get(&node).map(|until| until.0),
             held_back: held_back.unwrap_or_default().to_owned(),
             lowered: pg.map(|pg| pg.lowered.clone()).unwrap_or_default(),
@@ -261,7 +294,14 @@ fn sync_set(state: &ClusterState) -> wire::SyncSet {
 }
 
 fn epoch_record(record: &EpochRecord) -> wire::EpochRecord {
+    let promotion = record
+        .opened_at
+        .and_then(|at| Some(("promotion".to_owned(), at.0.checked_sub(record.granted_at.0)?)));
+    let steps = record.steps.iter().cloned().chain(promotion);
     wire::EpochRecord {
+        steps: steps
+            .map(|(name, duration_ms)| wire::EpochStep { name, duration_ms })
+            .collect(),
         epoch: record.epoch.0,
         holder: record.holder_name.clone(),
         cause: cause_name(record.cause).to_owned(),

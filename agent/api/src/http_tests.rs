@@ -74,6 +74,9 @@ pub(super) fn serving(at_ms: u64) -> HealthSnapshot {
         certified: None,
     };
     HealthSnapshot {
+        patroni_compatible: false,
+        taken: Default::default(),
+        server_started: None,
         node,
         last_known: Default::default(),
         name: "n1".to_owned(),

@@ -2,17 +2,17 @@
 
 use super::Archive;
 use super::awaited_wal::{self, Awaited};
+use super::backup_start::Started;
 use super::damaged_pages;
-use super::increments::{self, Base, Extent};
+use super::increments::{self, Extent};
 use agent_core::cluster::{DutyKind, ProcedureKind, WorkUnit};
 use agent_core::units::Size;
-use agent_ports::ArchiveStream;
 use agent_ports::SourceFacts;
 use agent_ports::wall_time::stamp;
 use futures::future::BoxFuture;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
-use repository::{BackupFacts, BackupWriter, Catalogue, Line, Repository, take_up};
+use repository::{Catalogue, Line, Repository, take_up};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -36,6 +36,8 @@ const OUTAGE: Duration = Duration::from_secs(900);
 #[derive(Default)]
 pub(super) struct Desk {
     current: Mutex<Option<(String, watch::Receiver<BackupProgress>)>>,
+    /// The ID that it has taken over from an interrupted backup.
+    pub resumed: Mutex<Option<String>>,
 }
 
 /// Why a backup cannot begin.
@@ -44,6 +46,19 @@ pub(super) struct Busy {
 }
 
 impl Desk {
+    /// The ID under which this node is writing a backup.
+    pub(super) fn running(&self) -> Option<String> {
+        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let (id, progress) = current.as_ref()?;
+        let is_running = progress.borrow().outcome.is_none() && progress.has_changed().is_ok();
+        let resumed = self
+            .resumed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        is_running.then(|| resumed.unwrap_or_else(|| id.clone()))
+    }
+
     /// The progress of backup `id`, which `begin` begins if it is not known.
     pub(super) fn join_or_begin(
         &self,
@@ -59,6 +74,7 @@ impl Desk {
                 return Err(Busy { id: known.clone() });
             }
         }
+        *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) = None;
         let progress = begin();
         *current = Some((id.to_owned(), progress.clone()));
         Ok(progress)
@@ -101,6 +117,7 @@ pub(super) async fn claimed(
         full_because: OnceLock::new(),
         warnings: OnceLock::new(),
         claimed: Some(claimed),
+        resume: true,
     };
     let outcome = job.run(max_rate_kb).await;
     let said = match &outcome {
@@ -125,6 +142,7 @@ pub(super) fn begin(
     id: &str,
     max_rate_kb: Option<u32>,
     incremental: bool,
+    resume: bool,
 ) -> watch::Receiver<BackupProgress> {
     let (tell, told) = watch::channel(BackupProgress {
         phase: "copying".to_owned(),
@@ -149,6 +167,7 @@ pub(super) fn begin(
             full_because: OnceLock::new(),
             warnings: OnceLock::new(),
             claimed: None,
+            resume,
         };
         let outcome = job.run(max_rate_kb).await;
         job.end(outcome);
@@ -156,17 +175,19 @@ pub(super) fn begin(
     told
 }
 
-struct Job {
-    archive: Arc<Archive>,
-    id: String,
+pub(super) struct Job {
+    pub archive: Arc<Archive>,
+    pub id: String,
     tell: watch::Sender<BackupProgress>,
     begun: Instant,
-    extent: Extent,
+    pub extent: Extent,
     /// Why everything was copied, where an increment could have been expected.
     full_because: OnceLock<String>,
     warnings: OnceLock<Vec<String>>,
     /// `None` for one that an operator asked for.
     claimed: Option<Claimed>,
+    /// An interrupted backup may be continued.
+    pub resume: bool,
 }
 
 impl Job {
@@ -251,28 +272,12 @@ impl Job {
         facts: SourceFacts,
         max_rate_kb: Option<u32>,
     ) -> Result<Catalogue, String> {
-        let base = self.base(repositories, line, &facts).await?;
-        let parent = base.as_ref().map(|base| base.id.clone());
-        let standby = facts.standby;
-        if standby && facts.new_tablespaces {
-            self.begin_behind_tablespaces().await?;
-        }
-        let facts = BackupFacts {
-            id: self.id.clone(),
-            line: line.clone(),
-            system_id: facts.system_id,
-            node: self.archive.config.node.clone(),
-            from_standby: facts.standby,
-            server_version: facts.server_version,
-            segment_bytes: facts.segment_bytes,
-            begun_ms: now_ms(),
-            parent,
-        };
-        let mut writer = BackupWriter::begin(repositories, facts)
-            .await
-            .map_err(|error| error.to_string())?;
+        let Started {
+            mut writer,
+            mut stream,
+            first: mut next,
+        } = self.start(repositories, line, facts, max_rate_kb).await?;
         writer.tolerate_outages(OUTAGE);
-        let (mut stream, mut next) = self.begin_copy(max_rate_kb, base, standby).await?;
         let (mut told, mut received) = (Instant::now(), 0);
         while let Some(piece) = next {
             received += piece.len() as u64;
@@ -315,51 +320,7 @@ impl Job {
         Ok(entry)
     }
 
-    /// Who recovers from a backup that began before a tablespace was made makes it again, at its old place, wherever it was
-    /// restored to. On a standby a backup begins with the last restartpoint.
-    async fn begin_behind_tablespaces(&self) -> Result<(), String> {
-        tracing::info!(
-            backup = self.id,
-            "requesting a checkpoint before the backup because of a new tablespace"
-        );
-        if let Err(error) = self.switch_wal(true).await {
-            tracing::warn!(error, "could not run a checkpoint on the primary");
-        }
-        tokio::time::sleep(increments::REPLAY).await;
-        self.archive.source.checkpoint().await
-    }
-
-    /// What an increment begins with; nothing where a full backup is to be taken.
-    async fn base(
-        &self,
-        repositories: &[Repository],
-        line: &Line,
-        facts: &SourceFacts,
-    ) -> Result<Option<Base>, String> {
-        let chain_max = match self.extent {
-            Extent::Changes { chain_max } => chain_max,
-            Extent::Full(why) => {
-                if let Some(why) = why {
-                    self.is_full_because(why.to_owned());
-                }
-                return Ok(None);
-            }
-        };
-        let timeline = (self.archive.sight)().timeline;
-        let found = increments::base(repositories, line, facts.server_version, timeline, chain_max).await;
-        match found.map_err(|error| error.to_string())? {
-            Ok(base) => {
-                tracing::info!(backup = self.id, of = base.id, "taking an incremental backup");
-                Ok(Some(base))
-            }
-            Err(why) => {
-                self.is_full_because(why);
-                Ok(None)
-            }
-        }
-    }
-
-    fn is_full_because(&self, why: String) {
+    pub(super) fn is_full_because(&self, why: String) {
         tracing::info!(backup = self.id, why, "taking a full backup");
         self.tell(|progress| progress.message = format!("full backup: {why}"));
         // It is decided once.
@@ -372,38 +333,6 @@ impl Job {
             (Some(parent), _) => format!("incremental backup based on {parent}, "),
             (None, Some(why)) => format!("full backup ({why}), "),
             (None, None) => String::new(),
-        }
-    }
-
-    /// Begins the copy, and gives its first bytes. An increment that is taken on a standby needs a restartpoint after the
-    /// backup before; there may be none on an idle cluster, and then one is made.
-    async fn begin_copy(
-        &self,
-        max_rate_kb: Option<u32>,
-        base: Option<Base>,
-        standby: bool,
-    ) -> Result<(Box<dyn ArchiveStream>, Option<Vec<u8>>), String> {
-        let source = &self.archive.source;
-        let mut tries = 0;
-        loop {
-            let since = base.as_ref().map(|base| base.manifest.clone());
-            let mut stream = source.stream(max_rate_kb, since).await?;
-            let why = match stream.next().await {
-                Ok(first) => return Ok((stream, first)),
-                Err(why) if base.is_none() || tries >= increments::TRIES => return Err(why),
-                Err(why) => why,
-            };
-            tries += 1;
-            tracing::info!(
-                backup = self.id,
-                why,
-                "could not start incremental backup; requesting a checkpoint"
-            );
-            if standby && let Err(error) = self.switch_wal(true).await {
-                tracing::info!(error, "could not run a checkpoint on the primary");
-            }
-            tokio::time::sleep(increments::REPLAY).await;
-            source.checkpoint().await?;
         }
     }
 
@@ -482,7 +411,7 @@ impl Job {
     }
 
     /// Has the primary close its segment.
-    async fn switch_wal(&self, checkpoint: bool) -> Result<(), String> {
+    pub(super) async fn switch_wal(&self, checkpoint: bool) -> Result<(), String> {
         let sight = (self.archive.sight)();
         if sight.holds {
             if checkpoint {
@@ -550,6 +479,6 @@ impl Job {
     }
 }
 
-fn now_ms() -> i64 {
+pub(super) fn now_ms() -> i64 {
     i64::try_from(stamp().0).unwrap_or(i64::MAX)
 }

@@ -241,7 +241,11 @@ async fn hold(
     }
     let mut scratch = Scratch::make(&archive.config, archive.source.superuser(), alone)?;
     let parts = chain(&entries, &entry.id).ok_or("a parent of the incremental backup is missing")?;
-    let bytes = parts.iter().map(|part| part.bytes).sum();
+    let bytes = parts
+        .iter()
+        .map(|part| part.bytes)
+        .sum::<u64>()
+        .max(entry.source_bytes());
     check_room(&scratch.data(), bytes, &plan, &there)?;
     let places = scratch.places(&sizes(&parts).1)?;
     tell("restoring");

@@ -79,7 +79,7 @@ pub(super) struct Fetcher {
     source: Arc<dyn BackupSource>,
     doors: Arc<Doors>,
     sight: Arc<dyn Fn() -> Sight + Send + Sync>,
-    peers: Peers,
+    pub(super) peers: Peers,
     shelf: Mutex<Shelf>,
     tally: Mutex<FetchTally>,
 }

@@ -1,27 +1,16 @@
 //! What an incremental backup begins with.
 
-use agent_core::pg::TimelineId;
-use repository::{
-    Catalogue, Error, Inventory, Line, Repository, backups, chain, complete, inventory, manifest_of, marked,
-};
-use std::collections::{BTreeMap, BTreeSet};
+use agent_core::pg::{TimelineHistory, TimelineId};
+use repository::{Catalogue, Error, Inventory, Line, Repository, backups, chain, inventory_for, marked};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The first server that makes increments.
-const SINCE_VERSION: u32 = 170_000;
 /// How often an increment that cannot begin is helped by a checkpoint.
 pub(super) const TRIES: u32 = 3;
 /// What a standby takes to replay the primary's checkpoint, as a rule.
 pub(super) const REPLAY: Duration = Duration::from_secs(1);
 /// A last resort. The primary reports a stalled checkpoint, and keepalives detect a lost primary.
 pub(super) const CHECKPOINT_WITHIN: Duration = Duration::from_secs(86_400);
-
-/// The backup before.
-pub(super) struct Base {
-    pub id: String,
-    /// The server's own list of its files.
-    pub manifest: Vec<u8>,
-}
 
 /// What is copied.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,68 +33,57 @@ pub(super) fn scheduled(full_every: u32, ordered: bool, failed: bool) -> Extent 
     }
 }
 
-/// The newest backup that every repository has and that an increment may be made of; or why there is none.
-///
-/// A standby may summarise WAL that it has not replayed; promoted just there it would leave pages out. So the first backup after
-/// a change of timeline is a full one.
+/// The chain of the newest backup that can be a parent in every repository, oldest first; or why there is none.
+/// `history` is that of `timeline`, which the repositories may not have yet.
 pub(super) async fn base(
     repositories: &[Repository],
     line: &Line,
-    server_version: u32,
     timeline: TimelineId,
+    history: Option<TimelineHistory>,
     chain_max: usize,
-) -> Result<Result<Base, String>, Error> {
-    if server_version < SINCE_VERSION {
-        return Ok(Err(
-            "incremental backups require PostgreSQL 17 or later".to_owned()
-        ));
-    }
-    let mut length = 0;
-    let mut common: Option<Vec<Catalogue>> = None;
+) -> Result<Result<Vec<Catalogue>, String>, Error> {
+    let mut listings = Vec::new();
     for repository in repositories {
-        let there = inventory(repository, line).await?;
-        let entries = backups(repository, line).await?;
-        let going = marked(repository, line).await?;
-        let mut fit = fitting(&entries, &there, &going, timeline);
-        if let Some(common) = &common {
-            let known: BTreeSet<&str> = common.iter().map(|entry| entry.id.as_str()).collect();
-            fit.retain(|entry| known.contains(entry.id.as_str()));
-        }
-        length = fit.last().map_or(0, |newest| length_of(&entries, newest));
-        common = Some(fit);
-    }
-    let (Some(newest), Some(repository)) = (common.as_ref().and_then(|fit| fit.last()), repositories.first())
-    else {
-        return Ok(Err(
-            "no complete, unexpired backup of this timeline exists in every repository".to_owned(),
+        listings.push((
+            repository,
+            backups(repository, line).await?,
+            marked(repository, line).await?,
         ));
-    };
-    if length >= chain_max {
-        return Ok(Err(format!("the newest chain has {length} backups")));
     }
-    Ok(Ok(Base {
-        id: newest.id.clone(),
-        manifest: manifest_of(repository, newest).await?,
-    }))
+    let candidates = listings.first().map_or(&[][..], |(_, entries, _)| entries);
+    'candidates: for candidate in candidates.iter().rev() {
+        for (repository, entries, expiring) in &listings {
+            let mut there = inventory_for(repository, line, candidate).await?;
+            there
+                .histories
+                .extend(history.clone().map(|history| (timeline, history)));
+            if !can_be_parent(candidate, entries, &there, expiring, timeline) {
+                continue 'candidates;
+            }
+        }
+        let found = chain(candidates, &candidate.id).unwrap_or_default();
+        if found.len() >= chain_max {
+            return Ok(Err(format!("the newest chain has {} backups", found.len())));
+        }
+        return Ok(Ok(found.into_iter().cloned().collect()));
+    }
+    Ok(Err(
+        "no complete, unexpired backup in this timeline history exists in every repository".to_owned(),
+    ))
 }
 
-/// How many backups a restore of `entry` needs.
-fn length_of(entries: &[Catalogue], entry: &Catalogue) -> usize {
-    chain(entries, &entry.id).map_or(usize::MAX, |chain| chain.len())
-}
-
-/// Those that are complete, stay, and were taken since the last change of timeline.
-fn fitting(
+fn can_be_parent(
+    entry: &Catalogue,
     entries: &[Catalogue],
     there: &Inventory,
-    going: &BTreeMap<String, i64>,
+    expiring: &BTreeMap<String, i64>,
     timeline: TimelineId,
-) -> Vec<Catalogue> {
-    let whole = complete(entries, there).into_iter();
-    whole
-        .filter(|entry| entry.timeline == timeline && !entry.damaged_pages && !going.contains_key(&entry.id))
-        .cloned()
-        .collect()
+) -> bool {
+    chain(entries, &entry.id).is_some()
+        && entry.lacks(there).is_empty()
+        && entry.reaches(there, timeline)
+        && !entry.damaged_pages
+        && !expiring.contains_key(&entry.id)
 }
 
 #[cfg(test)]
@@ -138,11 +116,12 @@ pub(super) mod tests {
             parent: None,
             tablespaces: Vec::new(),
             damaged_pages: false,
+            blocks: None,
         }
     }
 
     #[test]
-    fn an_increment_is_made_of_a_complete_backup_of_the_same_timeline_that_stays() {
+    fn a_parent_is_complete_unexpired_and_in_the_timeline_history() {
         let fork = TimelineSwitch {
             timeline: TimelineId(1),
             end: Lsn(6 * MIB + 50),
@@ -154,7 +133,7 @@ pub(super) mod tests {
         let there = Inventory {
             segment_bytes: MIB,
             segments: BTreeMap::from([
-                (TimelineId(1), (3..=5).collect()),
+                (TimelineId(1), (3..=7).collect()),
                 (TimelineId(2), (6..=8).collect()),
             ]),
             histories: BTreeMap::from([(TimelineId(2), history)]),
@@ -162,22 +141,23 @@ pub(super) mod tests {
         };
         let entries = [
             entry("before", 1, 4),
+            entry("abandoned", 1, 7),
             entry("after", 2, 7),
             entry("going", 2, 8),
             entry("without its wal", 2, 9),
         ];
         let going = BTreeMap::from([("going".to_owned(), 1)]);
-        let fit = |entries: &[Catalogue], timeline| -> Vec<String> {
-            let fit = fitting(entries, &there, &going, TimelineId(timeline));
-            fit.into_iter().map(|entry| entry.id).collect()
+        let fit = |timeline| -> Vec<&str> {
+            let fit =
+                |entry: &&Catalogue| can_be_parent(entry, &entries, &there, &going, TimelineId(timeline));
+            entries
+                .iter()
+                .filter(fit)
+                .map(|entry| entry.id.as_str())
+                .collect()
         };
-        assert_eq!(fit(&entries, 2), ["after"]);
-        assert_eq!(
-            fit(&entries[..1], 2),
-            [""; 0],
-            "the first one after a failover is a full one"
-        );
-        assert_eq!(fit(&entries[..1], 1), ["before"], "as it was before");
+        assert_eq!(fit(2), ["before", "after"]);
+        assert_eq!(fit(1), ["before", "abandoned"]);
     }
 
     #[test]
@@ -186,14 +166,5 @@ pub(super) mod tests {
         assert_eq!(scheduled(7, false, false), Extent::Changes { chain_max: 7 });
         assert!(matches!(scheduled(7, true, false), Extent::Full(Some(_))));
         assert!(matches!(scheduled(7, false, true), Extent::Full(Some(_))));
-    }
-
-    #[test]
-    fn the_length_of_a_chain_counts_the_full_backup() {
-        let mut entries = [entry("full", 1, 1), entry("first", 1, 2), entry("second", 1, 3)];
-        entries[1].parent = Some("full".to_owned());
-        entries[2].parent = Some("first".to_owned());
-        let lengths = entries.iter().map(|entry| length_of(&entries, entry));
-        assert_eq!(lengths.collect::<Vec<_>>(), [1, 2, 3]);
     }
 }

@@ -35,6 +35,7 @@
 //! and that is known for good.
 
 mod awaited_wal;
+mod backup_start;
 mod backups;
 mod command;
 mod counters;

@@ -3,7 +3,7 @@
 use super::Archive;
 use agent_core::units::Size;
 use agent_ports::wall_time::stamp;
-use repository::{Error, Expiry, Line, Repository, Share, Verified, expire, mend, verify};
+use repository::{Error, Expiry, Line, Repository, Share, Verified, expire, mend, predecessors, verify};
 use std::sync::Arc;
 
 const DAY_MS: i64 = 86_400_000;
@@ -34,6 +34,19 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, String> 
             }
         };
         said.push(format!("{}: {}", repository.name(), in_words(&done)));
+        let earlier = async {
+            for old in predecessors(repository, &line).await? {
+                let done = expire(repository, &old, policy, now_ms(), &[], false).await?;
+                said.push(format!(
+                    "{}, incarnation {}: {}",
+                    repository.name(),
+                    old.incarnation(),
+                    in_words(&done)
+                ));
+            }
+            Ok(())
+        };
+        trouble = earlier.await.err().or(trouble);
     }
     ended(said, trouble)
 }

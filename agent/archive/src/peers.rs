@@ -4,8 +4,8 @@ use super::sight::Sight;
 use agent_core::pg::SystemId;
 use agent_core::units::Size;
 use agent_ports::links::Connector;
-use proto::archive::FetchWalRequest;
 use proto::archive::archive_client::ArchiveClient;
+use proto::archive::{FetchWalRequest, StatusRequest};
 use repository::{WalFileContent, WalName};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -53,6 +53,17 @@ impl Peers {
             }
         }
         None
+    }
+
+    /// Whether a reachable peer is writing backup `id`.
+    pub(super) async fn is_writing(&self, sight: &Sight, id: &str) -> bool {
+        let asked = sight.peers.iter().map(|peer| async move {
+            let mut client = ArchiveClient::new(self.channel(peer).ok()?);
+            let status = tokio::time::timeout(GIVE, client.status(StatusRequest {})).await;
+            Some(status.ok()?.ok()?.into_inner().running_backup)
+        });
+        let running = futures::future::join_all(asked).await;
+        running.into_iter().flatten().any(|running| running == id)
     }
 
     async fn ask(

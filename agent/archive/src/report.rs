@@ -1,15 +1,19 @@
 //! What the cluster is told of this node's archive, for the choice of who takes a backup, and for metrics.
 
 use super::{Archive, ready};
+use agent_core::time::WallTime;
+use agent_core::view::Recoverable;
 use agent_ports::wall_time::now;
-use repository::{inventory, readable_backups};
+use repository::{Catalogue, Error, GapSearch, Inventory, readable_backups, windows};
+use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 /// The shortest time between two reports.
 const EVERY: Duration = Duration::from_secs(1);
-/// The same between two searches for gaps, each of which lists all WAL.
-const HOLES_EVERY: Duration = Duration::from_secs(900);
+/// The same between two searches for gaps.
+const HOLES_EVERY: Duration = Duration::from_secs(60);
+const BACKUPS_SHOWN: usize = 32;
 
 /// Reports for as long as the archive exists. A long listing is repeated less often, so its share of the time is bounded.
 pub(super) async fn run(archive: Weak<Archive>) {
@@ -40,18 +44,25 @@ async fn report_backlog(archive: Weak<Archive>) {
 
 async fn report_gaps(archive: Weak<Archive>) {
     let mut due = None;
+    let mut searches = BTreeMap::new();
+    let mut last_backup = 0;
     while let Some(archive) = archive.upgrade() {
-        if !(archive.sight)().holds {
+        let sight = (archive.sight)();
+        if std::mem::replace(&mut last_backup, sight.last_backup_event) != last_backup {
+            due = None;
+        }
+        if !sight.holds {
             due = None;
             archive
                 .reports
                 .send_if_modified(|report| report.missing_segments.take().is_some());
         } else if due.is_none_or(|due| Instant::now() >= due) {
             let begun = Instant::now();
-            if let Some(missing) = missing_segments(&archive).await {
-                archive
-                    .reports
-                    .send_modify(|report| report.missing_segments = Some(missing));
+            if let Some((missing, recoverable)) = search(&archive, &mut searches).await {
+                archive.reports.send_modify(|report| {
+                    report.missing_segments = Some(missing);
+                    report.recoverable = recoverable;
+                });
             }
             due = Some(Instant::now() + HOLES_EVERY.max(200 * begun.elapsed()));
         }
@@ -60,23 +71,52 @@ async fn report_gaps(archive: Weak<Archive>) {
     }
 }
 
-/// Of all repositories that can be asked.
-async fn missing_segments(archive: &Archive) -> Option<u64> {
+/// The missing segments of all reachable repositories, and the recoverable period of the first that has one.
+async fn search(
+    archive: &Archive,
+    searches: &mut BTreeMap<String, GapSearch>,
+) -> Option<(u64, Option<Recoverable>)> {
     let line = archive.line().ok()?;
-    let mut missing = None;
+    let segment_bytes = archive.source.segment_bytes()?;
+    let mut found: Option<(u64, Option<Recoverable>)> = None;
     for opened in archive.doors.usable(&line).await.0 {
-        match inventory(&opened.plain, &line).await {
-            Ok(there) => {
-                let (backups, _) = readable_backups(&opened.plain, &line).await.unwrap_or_default();
-                let here: u64 = there
+        let search = searches
+            .entry(format!("{}/{line}", opened.plain.id()))
+            .or_default();
+        let listed = async {
+            let (backups, _) = readable_backups(&opened.plain, &line).await?;
+            Ok::<_, Error>((
+                backups,
+                search.inventory(&opened.plain, &line, segment_bytes).await?,
+            ))
+        };
+        match listed.await {
+            Ok((backups, there)) => {
+                let (missing, recoverable) = found.get_or_insert_default();
+                *missing += there
                     .holes_to_report(&backups)
                     .iter()
                     .map(|hole| hole.segments)
-                    .sum();
-                missing = Some(missing.unwrap_or(0) + here);
+                    .sum::<u64>();
+                *recoverable = recoverable.take().or_else(|| latest_period(&backups, &there));
             }
             Err(error) => tracing::warn!(%error, "could not check the WAL archive for gaps"),
         }
     }
-    missing
+    found
+}
+
+fn latest_period(backups: &[Catalogue], there: &Inventory) -> Option<Recoverable> {
+    let window = windows(backups, there)
+        .into_iter()
+        .max_by_key(|window| (window.timeline, window.from_ms))?;
+    let time = |ms: i64| WallTime(ms.unsigned_abs());
+    let inside = backups.iter().filter(|entry| window.backups.contains(&entry.id));
+    let mut ends: Vec<WallTime> = inside.map(|entry| time(entry.ended_ms)).collect();
+    ends.drain(..ends.len().saturating_sub(BACKUPS_SHOWN));
+    Some(Recoverable {
+        from: time(window.from_ms),
+        to: window.to_ms.map(|to| time(to.max(window.from_ms))),
+        backups: ends,
+    })
 }

@@ -4,10 +4,17 @@ use super::Archive;
 use agent_core::cluster::RestoreTarget;
 use agent_core::decide::node::BackupSight;
 use agent_core::pg::SystemId;
-use agent_ports::{OpenOrder, PlaceTablespace, PlannedRestore, Restores};
+use agent_ports::{OpenOrder, PlaceTablespace, PlannedRestore, RestorePlace, Restores};
 use futures::future::{BoxFuture, FutureExt};
-use repository::{Catalogue, Line, Placed, Repository, backups, chain, inventory_for, restore_into};
-use std::path::PathBuf;
+use repository::{
+    Catalogue, Destination, Error, Line, Placed, Repository, Seed, Unpacked, backups, chain, inventory_for,
+    restore,
+};
+use std::time::{Duration, Instant};
+
+/// How long a restore that has begun waits for its store.
+const OUTAGE: Duration = Duration::from_secs(300);
+const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 impl Archive {
     async fn newest_complete(&self, of: SystemId, major: u32) -> Result<Option<Catalogue>, String> {
@@ -24,13 +31,13 @@ impl Archive {
         trouble.map_or(Ok(None), Err)
     }
 
-    async fn restore_backup(
-        &self,
-        of: SystemId,
-        id: &str,
-        into: PathBuf,
-        place_tablespace: PlaceTablespace,
-    ) -> Result<(), String> {
+    async fn restore_backup(&self, of: SystemId, id: &str, place: RestorePlace) -> Result<(), String> {
+        let RestorePlace {
+            into,
+            place_tablespace,
+            previous,
+        } = place;
+        let seed = previous.map(|(data_dir, suffix)| Seed { data_dir, suffix });
         let line = Line::new(&self.config.cluster, of);
         let (usable, trouble) = self.doors.usable(&line).await;
         let mut trouble = trouble.map_or_else(
@@ -44,14 +51,20 @@ impl Archive {
             let Some(entry) = entries.into_iter().find(|entry| entry.id == id) else {
                 continue;
             };
-            // Empty ones each time, whatever another repository's copy has left in them.
             let places = places(&entry, &place_tablespace)?;
-            match restore_into(&opened.plain, &entry, &into, &places, |_| (), |_| Ok(())).await {
+            let destination = Destination {
+                into: &into,
+                places: &places,
+                delta: false,
+                seed: seed.clone(),
+            };
+            match restore_patiently(&opened.plain, &entry, destination).await {
                 Ok(done) => {
                     tracing::info!(
                         backup = id,
                         files = done.files,
                         bytes = done.bytes,
+                        reused = done.kept,
                         "restored backup"
                     );
                     return Ok(());
@@ -59,12 +72,57 @@ impl Archive {
                 Err(error) => {
                     tracing::warn!(backup = id, %error, "could not restore backup; trying the next repository");
                     trouble = error.to_string();
-                    empty(&into).map_err(|error| format!("{}: {error}", into.display()))?;
+                    // The leftovers may be the cause, so the next attempt starts over.
+                    if matches!(error, Error::Refused { .. } | Error::File { .. }) {
+                        empty(&into).map_err(|error| format!("{}: {error}", into.display()))?;
+                    }
                 }
             }
         }
         Err(trouble)
     }
+}
+
+/// Continues after an outage of the store, once there is progress to lose.
+async fn restore_patiently(
+    repository: &Repository,
+    entry: &Catalogue,
+    destination: Destination<'_>,
+) -> Result<Unpacked, Error> {
+    let (mut furthest, mut advanced) = (0, None);
+    loop {
+        let mut done = 0;
+        let result = restore(
+            repository,
+            entry,
+            destination.clone(),
+            |bytes| done += bytes,
+            |_| Ok(()),
+        )
+        .await;
+        if done > furthest {
+            (furthest, advanced) = (done, Some(Instant::now()));
+        }
+        match result {
+            Err(error) if error.is_outage() && advanced.is_some_and(|at| at.elapsed() < OUTAGE) => {
+                tracing::warn!(%error, "could not read the backup; retrying");
+                tokio::time::sleep(RETRY_AFTER).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+fn empty(directory: &std::path::Path) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            os_account::remove_dir_all(path)?;
+        } else {
+            os_account::remove_file(path)?;
+        }
+    }
+    Ok(())
 }
 
 fn places(entry: &Catalogue, place_tablespace: &PlaceTablespace) -> Result<Vec<Placed>, String> {
@@ -110,42 +168,23 @@ async fn complete(repository: &Repository, line: &Line, major: u32) -> Result<Op
     Ok(None)
 }
 
-/// A restore begins in an empty folder.
-fn empty(folder: &std::path::Path) -> std::io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            os_account::remove_dir_all(path)?;
-        } else {
-            os_account::remove_file(path)?;
-        }
-    }
-    Ok(())
-}
-
 impl Restores for Archive {
     fn newest(&self, of: SystemId, major: u32) -> BoxFuture<'_, Result<Option<BackupSight>, String>> {
         async move {
             let newest = self.newest_complete(of, major).await?;
             Ok(newest.map(|entry| BackupSight {
-                id: entry.id,
+                id: entry.id.clone(),
                 timeline: entry.timeline,
                 start: entry.start,
                 stop: entry.stop,
-                bytes: entry.bytes,
+                bytes: entry.source_bytes(),
             }))
         }
         .boxed()
     }
 
-    fn restore(
-        &self,
-        of: SystemId,
-        id: String,
-        into: PathBuf,
-        place_tablespace: PlaceTablespace,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        async move { self.restore_backup(of, &id, into, place_tablespace).await }.boxed()
+    fn restore(&self, of: SystemId, id: String, place: RestorePlace) -> BoxFuture<'_, Result<(), String>> {
+        async move { self.restore_backup(of, &id, place).await }.boxed()
     }
 
     fn plan(

@@ -2,12 +2,13 @@
 
 use super::scratch::{PORT, Scratch};
 use pg_client::{Client, Rows, Target};
-use repository::{Error, RecoveryOrder, Repository, WalName};
+use repository::{Error, ReadAhead, RecoveryOrder, Repository, WalName};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Mutex;
 
 const POLL: Duration = Duration::from_millis(250);
 const ANSWER: Duration = Duration::from_secs(60);
@@ -32,25 +33,20 @@ impl Wal {
         let path = scratch.sockets().join("wal");
         let listener = os_account::scope(|| UnixListener::bind(&path))
             .map_err(|error| format!("{}: {error}", path.display()))?;
-        let shared = Arc::new((order, repository, scratch.data()));
+        let shared = Arc::new((Mutex::new(ReadAhead::new(order, repository)), scratch.data()));
         Ok(Wal(tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let shared = Arc::clone(&shared);
                 tokio::spawn(async move {
                     // Whoever asked may be gone.
-                    let _ = answer(stream, &shared.0, &shared.1, &shared.2).await;
+                    let _ = answer(stream, &shared.0, &shared.1).await;
                 });
             }
         })))
     }
 }
 
-async fn answer(
-    stream: UnixStream,
-    order: &RecoveryOrder,
-    repository: &Repository,
-    data: &Path,
-) -> std::io::Result<()> {
+async fn answer(stream: UnixStream, wal: &Mutex<ReadAhead>, data: &Path) -> std::io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut question = String::new();
     BufReader::new(reader).read_line(&mut question).await?;
@@ -61,14 +57,8 @@ async fn answer(
         let Some(name) = name else {
             break "absent".to_owned();
         };
-        let fetched = async {
-            let fetched = order.fetch(repository, name).await?;
-            if let (WalName::Segment(segment), Some(fetched)) = (name, &fetched) {
-                order.guard(repository, segment, &fetched.content, data).await?;
-            }
-            Ok(fetched)
-        };
-        match fetched.await {
+        let fetched = wal.lock().await.serve(name, data).await;
+        match fetched {
             Ok(Some(fetched)) => {
                 let head = format!("content {}\n", fetched.content.len());
                 writer.write_all(head.as_bytes()).await?;

@@ -149,6 +149,7 @@ impl Wire for ArchiveService {
             max_rate_kb,
             incremental,
             order,
+            resume,
         } = request.into_inner();
         let archive = self.archive()?;
         if order {
@@ -157,7 +158,7 @@ impl Wire for ArchiveService {
         check_id(&id)?;
         let rate = (max_rate_kb > 0).then_some(max_rate_kb);
         let begin = || {
-            let progress = backups::begin(archive, &id, rate, incremental);
+            let progress = backups::begin(archive, &id, rate, incremental, resume);
             tokio::spawn(tell_of(progress.clone(), Arc::clone(&self.consensus)));
             progress
         };
@@ -223,6 +224,7 @@ impl Wire for ArchiveService {
             last_fetched: last_fetched.unwrap_or_default(),
             last_fetched_at_unix_ms: last_fetched_at,
             fetch_error: fetched.error,
+            running_backup: archive.backups.running().unwrap_or_default(),
         }))
     }
 

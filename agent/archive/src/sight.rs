@@ -4,6 +4,8 @@ use agent_core::cluster::ClusterState;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::{Lsn, TimelineId};
 
+const PACKED_BACKUP_LEVEL: u64 = 3;
+
 /// A look at the replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sight {
@@ -30,6 +32,10 @@ pub struct Sight {
     pub queue_max: u64,
     /// Backups whose making the cluster has given to a node.
     pub under_way: Vec<String>,
+    /// Every agent can read backups that are not tar archives.
+    pub packs_backups: bool,
+    /// Changes when a backup completes.
+    pub last_backup_event: u64,
     /// The timelines that were reserved, oldest first, with where their owners stood: they begin there or later.
     pub grants: Vec<(TimelineId, Lsn)>,
 }
@@ -51,6 +57,12 @@ impl Sight {
         let peers = standbys.chain(holder.filter(|_| !holds));
         Sight {
             epoch: state.epoch.0,
+            packs_backups: state.level >= PACKED_BACKUP_LEVEL,
+            last_backup_event: state
+                .events
+                .iter()
+                .rfind(|event| event.kind == "backup-complete")
+                .map_or(0, |event| event.number),
             cluster_id: state.cluster_id.clone(),
             timeline: state.timeline,
             holds,

@@ -24,6 +24,8 @@ pub struct StartConfig {
     pub refuses_clients: bool,
     /// Its database is brought, and none is made.
     pub awaits_data: bool,
+    /// This node never bootstraps a cluster.
+    pub join_only: bool,
     /// It follows that one from its beginning.
     pub follows: Option<OtherSite>,
     pub timing: RaftTiming,

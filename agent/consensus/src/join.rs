@@ -161,6 +161,13 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
              its own member list"
         ));
     }
+    if config.join_only {
+        reasons.push(
+            "no listed member belongs to a cluster, and cluster.join_only is set; run \"pgctl init\" on a working node, \
+             and the \"pgctl join\" command that it prints on this one"
+                .to_owned(),
+        );
+    }
     if !reasons.is_empty() {
         return Next::Wait(reasons);
     }
@@ -269,6 +276,7 @@ mod tests {
             settings: Settings::default(),
             refuses_clients: false,
             awaits_data: false,
+            join_only: false,
             follows: None,
             timing: RaftTiming::LAN,
             start_id: start_id(name),

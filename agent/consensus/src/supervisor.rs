@@ -35,11 +35,16 @@ const SILENT: Duration = Duration::from_secs(2);
 const SLOW_DISK: Duration = Duration::from_secs(1);
 /// The other node gets this long before the leadership is offered again.
 const BETWEEN_TRANSFERS: Duration = Duration::from_secs(5);
+/// With a shorter promise, a failover would wait for the election after the loss of a primary that is the Raft leader.
+const ELECTION: Duration = Duration::from_millis(1_500);
+/// A node with a slow disk gives the leadership back, so it is rarely offered.
+const BETWEEN_MOVES: Duration = Duration::from_secs(60);
 
 /// Runs until Raft has stopped, which is the last thing it reports.
 pub(super) async fn supervise(node: Arc<Node>, health: watch::Sender<RaftHealth>) {
     let mut offered: Option<Instant> = None;
     let mut answered = Instant::now();
+    let mut left_primary: Option<Instant> = None;
     loop {
         tokio::time::sleep(ROUND).await;
         if let Some(detail) = node.stopped() {
@@ -78,8 +83,34 @@ pub(super) async fn supervise(node: Arc<Node>, health: watch::Sender<RaftHealth>
         let offered_lately = offered.is_some_and(|at| at.elapsed() < BETWEEN_TRANSFERS);
         if slow > SLOW_DISK && !offered_lately && give_leadership_away(&node, slow).await {
             offered = Some(Instant::now());
+        } else if left_primary.is_none_or(|at| at.elapsed() > BETWEEN_MOVES) && leave_the_primary(&node).await
+        {
+            left_primary = Some(Instant::now());
         }
     }
+}
+
+/// Returns whether the leadership was offered to another node.
+async fn leave_the_primary(node: &Node) -> bool {
+    let (state, metrics) = (node.view.state(), node.metrics());
+    let is_settled = state.promotion.is_some() && state.switchover.is_none() && !state.sync_unsettled();
+    let applies = metrics.state == ServerState::Leader
+        && state.holder == Some(node.id())
+        && state.settings.timing.promise() < ELECTION;
+    // In an idle cluster, a dead node has the whole log too.
+    let is_alive = |to: &agent_core::ids::NodeId| {
+        let answered = metrics.heartbeat.as_ref().and_then(|all| *all.get(&to.0)?);
+        answered.is_some_and(|at| openraft::Instant::elapsed(&*at) < ROUND)
+    };
+    let Some(successor) =
+        best_successor(&metrics, node.id()).filter(|to| applies && is_settled && is_alive(to))
+    else {
+        return false;
+    };
+    tracing::info!(to = %successor, "transferring Raft leadership away from the primary");
+    tokio::time::timeout(SILENT, node.raft.trigger().transfer_leader(successor.0))
+        .await
+        .is_ok()
 }
 
 /// A core that panicked leaves its last metrics behind, which may still say that it leads.

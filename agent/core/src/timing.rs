@@ -51,6 +51,13 @@ impl TimingProfile {
         }
     }
 
+    /// Whether a silence of twice `longest_ms` would end before the kernel lease does, at five sixths of the lease.
+    #[must_use]
+    pub fn tolerates(self, longest_ms: u64) -> bool {
+        let timing = self.timing();
+        longest_ms <= (timing.lease_ms * 5 / 6 - timing.renew_ms) / 2
+    }
+
     /// The terms that the name stands for.
     #[must_use]
     pub fn timing(self) -> Timing {

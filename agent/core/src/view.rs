@@ -226,6 +226,9 @@ pub struct NodeReport {
     /// Whether its agent lets those in who do not have the cluster's secret; `None` of one that knows no secrets.
     #[serde(default)]
     pub open_port: Option<bool>,
+    /// The longest delay of a lease datagram from each node since the agent started, beyond the renewal interval.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub silences_ms: Vec<(NodeId, u64)>,
     /// How much of the Raft log has taken effect; `None` from agents that do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
@@ -295,6 +298,18 @@ pub struct ArchiveReport {
     pub missing_segments: Option<u64>,
     /// The claimed duties that it is at.
     pub duties: Vec<String>,
+    /// Found by the same search as `missing_segments`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recoverable: Option<Recoverable>,
+}
+
+/// The latest period to which a backup can be recovered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recoverable {
+    pub from: crate::time::WallTime,
+    pub to: Option<crate::time::WallTime>,
+    /// When its latest backups ended, oldest first.
+    pub backups: Vec<crate::time::WallTime>,
 }
 
 /// What keeps a server from outliving its node's lease when the agent cannot. Shown, and never decided by: the `F` of the

@@ -27,6 +27,17 @@ pub fn stops_the_machine() -> bool {
     is_there() && ask(&["is-system-running"]).is_some_and(|said| said == "stopping")
 }
 
+/// Whether systemd is stopping this process's service without starting it again.
+#[must_use]
+pub fn stops_this_service() -> bool {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let unit = groups.rsplit(['/', '\n']).find(|name| name.ends_with(".service"));
+    let jobs = unit
+        .filter(|_| is_there())
+        .and_then(|unit| ask(&["list-jobs", "--no-legend", unit]));
+    jobs.is_some_and(|jobs| jobs.split_whitespace().nth(2) == Some("stop"))
+}
+
 /// Whether the control groups below `unit` are the unit's own affair.
 #[must_use]
 pub fn delegates_to(unit: &str) -> bool {

@@ -186,18 +186,20 @@ pub trait BackupSource: Send + Sync + 'static {
 /// Makes the empty folder that a copy of the tablespace at a location goes into; or says why it cannot have one.
 pub type PlaceTablespace = Box<dyn Fn(&Path) -> Result<PathBuf, String> + Send + Sync>;
 
+/// Where a backup is restored to.
+pub struct RestorePlace {
+    pub into: PathBuf,
+    pub place_tablespace: PlaceTablespace,
+    /// A data directory that was set aside, and the suffix that it was given. Its matching blocks need not be fetched.
+    pub previous: Option<(PathBuf, String)>,
+}
+
 /// Backups of the repositories, for a node that has no data.
 pub trait Restores: Send + Sync + 'static {
     /// The newest complete backup of that database cluster by a server of that major version; `None` if there is none.
     fn newest(&self, of: SystemId, major: u32) -> BoxFuture<'_, Result<Option<BackupSight>, String>>;
-    /// Writes the files of a backup into an empty folder, and those of each tablespace into the folder that is given for it.
-    fn restore(
-        &self,
-        of: SystemId,
-        id: String,
-        into: PathBuf,
-        place_tablespace: PlaceTablespace,
-    ) -> BoxFuture<'_, Result<(), String>>;
+    /// Writes the files of a backup, or continues an interrupted restore in the same place.
+    fn restore(&self, of: SystemId, id: String, place: RestorePlace) -> BoxFuture<'_, Result<(), String>>;
     /// How to get to `target`: why not, if that cannot be.
     fn plan(
         &self,
@@ -311,6 +313,10 @@ pub struct SourceFacts {
     /// Such as 150018.
     pub server_version: u32,
     pub standby: bool,
+    /// Whether pages have checksums.
+    pub checksums: bool,
+    /// A standby's backup ends at or after this position.
+    pub min_recovery: Lsn,
 }
 
 /// An archive in the making. Dropping it ends whoever makes it.

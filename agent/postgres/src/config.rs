@@ -47,6 +47,8 @@ pub struct InstanceConfig {
     pub wal_dir: Option<PathBuf>,
     /// A file of environment variables for `archive_command` and `restore_command`.
     pub environment_file: Option<PathBuf>,
+    /// Further options for `initdb`.
+    pub initdb_options: Vec<String>,
     /// What the server runs to archive WAL and to fetch it; `None` where that is left to the operator.
     pub wal_commands: Option<WalCommands>,
     /// The agent's own directory: transcripts of the programs it ran, and marks of jobs that must not be forgotten.

@@ -15,6 +15,9 @@ pub enum PgError {
          \"bin_dir\" to the directory that contains \"postgres\"; versions 13 to 18 are supported"
     )]
     NoBinaries { looked: String },
+    /// The only binaries are too old or too new.
+    #[error("PostgreSQL {major} in \"{bin_dir}\" is not supported; pgctl supports versions 13 to 18")]
+    UnsupportedVersion { bin_dir: PathBuf, major: u32 },
     /// The programs and the data directory are of different major versions.
     #[error(
         "data directory \"{data_dir}\" was initialized by PostgreSQL {data}, but the binaries in \

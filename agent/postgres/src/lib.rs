@@ -36,6 +36,7 @@ pub use major_upgrade::pg_upgrade::{Progress, Successor};
 pub use major_upgrade::predecessor::OldServer;
 pub use processes::binaries::{SUPPORTED, find_programs};
 pub use processes::kill::{KillFailed, KillReport, TreeKiller};
+pub use processes::proc_table::process_start_time;
 pub use processes::program_progress::while_program_works;
 pub use replication::slots::{SLOT_PREFIX, UPGRADE_SLOTS};
 pub use sql::health_probe::{Beat, CommitPulse, KeptPulse};

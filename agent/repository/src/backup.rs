@@ -1,25 +1,22 @@
 //! Writing a base backup: the server's archive, cut into parts, into every repository at once, in bounded memory.
 
-use crate::catalogue::{Catalogue, Part, hash_of};
+use crate::blocks::{BlockMap, Interrupted, MANIFEST, Mode, Splitter};
+use crate::catalogue::{Blocks, Catalogue, hash_of};
 use crate::envelope::{CONTENT_MAX, Kind, hash};
 use crate::error::Error;
 use crate::layout::Line;
 use crate::repository::Repository;
+use crate::store::WRITE_MAX;
 use crate::tablespaces;
 use crate::tar::{Entry, EntryKind, Visitor, Walker};
+use crate::uploads::{Stores, Uploads, persistently};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use agent_core::units::Size;
+use futures::future::OptionFuture;
 use serde::Deserialize;
-use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinHandle;
-
-/// Bytes of one part before compression. A writer holds at most `IN_FLIGHT + 1` of them, and their compressed forms.
-const PART: usize = 16 << 20;
-const IN_FLIGHT: usize = 3;
-const RETRY_AFTER: Duration = Duration::from_secs(3);
-const MANIFEST: &str = "backup_manifest";
 
 /// What is known before the first byte.
 #[derive(Debug, Clone)]
@@ -45,52 +42,133 @@ pub struct Progress {
     pub stored_bytes: u64,
 }
 
+/// The stored blocks that a backup builds on.
+#[derive(Debug, Clone, Default)]
+pub struct Reuse {
+    /// The parent with its ancestors, oldest first. They must have block indexes unless `by_server` is set.
+    pub chain: Vec<Catalogue>,
+    /// The server sends only the changes since the parent.
+    pub by_server: bool,
+    /// This backup's ID must be that one's. Not with `by_server`.
+    pub interrupted: Option<Interrupted>,
+    /// The chain is in this server's timeline history, and this backup ends after all of it. A page that another node
+    /// stored with the same LSN then differs only in hint bits that are valid here too.
+    pub follows_chain: bool,
+    /// Whether the server has data checksums.
+    pub checksums: Option<bool>,
+    /// A directory with free space for 0.3% of the database.
+    pub scratch: PathBuf,
+}
+
 /// Takes the archive.
 pub struct BackupWriter {
     facts: BackupFacts,
-    repositories: Arc<Vec<Repository>>,
-    buffer: Vec<u8>,
-    parts: Vec<Part>,
-    in_flight: VecDeque<JoinHandle<Result<Written, Error>>>,
-    /// Memory of parts that are written, for the next ones.
-    spare: Vec<Vec<u8>>,
-    progress: Progress,
-    bytes: u64,
+    stores: Stores,
+    uploads: Uploads,
     walker: Walker,
-    manifest: ManifestCatcher,
-    outage: Duration,
+    readers: Readers,
+    /// `None` if the parent has no block indexes, so that this backup's would be incomplete.
+    blocks: Option<Blocks>,
+    bytes: u64,
     damaged_pages: bool,
 }
 
 impl BackupWriter {
-    /// Begins a backup of that id.
+    /// Begins a backup that stores the server's archive as it is.
     ///
     /// # Errors
     /// A data key cannot be written.
     pub async fn begin(repositories: &[Repository], facts: BackupFacts) -> Result<BackupWriter, Error> {
+        let by_server = facts.parent.is_some();
+        BackupWriter::reusing(
+            repositories,
+            facts,
+            Reuse {
+                by_server,
+                ..Reuse::default()
+            },
+        )
+        .await
+    }
+
+    /// Begins a backup that stores only the blocks that `reuse` does not have.
+    ///
+    /// # Errors
+    /// A data key cannot be written, or a block index cannot be read.
+    pub async fn reusing(
+        repositories: &[Repository],
+        facts: BackupFacts,
+        reuse: Reuse,
+    ) -> Result<BackupWriter, Error> {
+        let mut is_indexed = reuse.chain.iter().all(|entry| entry.blocks.is_some());
+        let mode = match (repositories.first(), reuse.chain.last()) {
+            (Some(repository), Some(parent)) if reuse.by_server && is_indexed => {
+                Mode::ServerIncrement(BlockMap::lengths(repository, parent).await?)
+            }
+            _ if reuse.by_server => {
+                is_indexed = false;
+                Mode::Archive
+            }
+            (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
+                // pg_checksums rewrites pages without changing their LSNs.
+                let trusts_lsns = |entry: &Catalogue| {
+                    let checksums = entry.blocks.as_ref().and_then(|blocks| blocks.checksums);
+                    reuse.follows_chain
+                        && entry.node != facts.node
+                        && checksums.is_some()
+                        && checksums == reuse.checksums
+                };
+                let (chain, interrupted) = (&reuse.chain, reuse.interrupted.as_ref());
+                let map = BlockMap::load(
+                    repository,
+                    &facts.line,
+                    chain,
+                    interrupted,
+                    trusts_lsns,
+                    &reuse.scratch,
+                );
+                Mode::Changes(map.await?)
+            }
+            _ => Mode::Archive,
+        };
         let mut encrypting = Vec::new();
         for repository in repositories {
             encrypting.push(repository.encrypting(&facts.line, &facts.id).await?);
         }
+        let (parts, stored_bytes) = reuse
+            .interrupted
+            .map(|it| (it.parts, it.stored_bytes))
+            .unwrap_or_default();
+        let splitter = Splitter::new(mode);
         Ok(BackupWriter {
+            stores: Stores {
+                repositories: Arc::new(encrypting),
+                line: facts.line.clone(),
+                id: facts.id.clone(),
+                outage: Duration::ZERO,
+            },
             facts,
-            repositories: Arc::new(encrypting),
-            buffer: Vec::with_capacity(PART),
-            parts: Vec::new(),
-            in_flight: VecDeque::new(),
-            spare: Vec::new(),
-            progress: Progress::default(),
-            bytes: 0,
+            blocks: is_indexed.then(|| Blocks {
+                files_hash: String::new(),
+                packed: splitter.is_packed(),
+                source_bytes: 0,
+                resumed_parts: parts.len(),
+                checksums: reuse.checksums,
+            }),
+            uploads: Uploads::new(parts, stored_bytes),
             walker: Walker::default(),
-            manifest: ManifestCatcher::default(),
-            outage: Duration::ZERO,
+            readers: Readers {
+                splitter,
+                manifest: ManifestCatcher::default(),
+            },
+            bytes: 0,
             damaged_pages: false,
         })
     }
 
     /// Repeats each write for up to `outage` while an object store is unavailable. The server waits meanwhile.
     pub fn tolerate_outages(&mut self, outage: Duration) {
-        self.outage = outage;
+        self.stores.outage = outage;
     }
 
     /// Records in the catalog entry that the server has found incorrect page checksums.
@@ -101,25 +179,30 @@ impl BackupWriter {
     /// How far it has come.
     #[must_use]
     pub fn progress(&self) -> Progress {
-        self.progress
+        Progress {
+            bytes: self.uploads.parts.iter().map(|part| part.bytes).sum(),
+            stored_bytes: self.uploads.stored_bytes,
+        }
     }
 
     /// Takes the next bytes of the archive; waits while too many parts are under way.
     ///
     /// # Errors
     /// A part could not be written, or the archive is none.
-    pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
-        self.walker
-            .feed(bytes, &mut self.manifest)
-            .map_err(|why| self.refused(why))?;
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.bytes += bytes.len() as u64;
-        while !bytes.is_empty() {
-            let (now, rest) = bytes.split_at(bytes.len().min(PART - self.buffer.len()));
-            self.buffer.extend_from_slice(now);
-            bytes = rest;
-            if self.buffer.len() == PART {
-                self.send().await?;
-            }
+        for piece in bytes.chunks(WRITE_MAX) {
+            let fed = self.walker.feed(piece, &mut self.readers);
+            fed.map_err(|why| self.stores.refused(why))?;
+            self.send().await?;
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self) -> Result<(), Error> {
+        let splitter = &mut self.readers.splitter;
+        while let Some(cut) = splitter.finished.pop_front() {
+            splitter.spare.extend(self.uploads.send(&self.stores, cut).await?);
         }
         Ok(())
     }
@@ -130,19 +213,31 @@ impl BackupWriter {
     /// # Errors
     /// A part or the entry could not be written, or the archive was cut off. What was written stays without an entry.
     pub async fn finish(mut self, ended_ms: i64) -> Result<Catalogue, Error> {
-        self.walker.finish().map_err(|why| self.refused(why))?;
-        if !self.buffer.is_empty() {
-            self.send().await?;
-        }
-        while !self.in_flight.is_empty() {
-            self.settle_one().await?;
-        }
-        let parts = std::mem::take(&mut self.parts);
-        let (range, manifest_hash) = self.manifest.range().map_err(|why| self.refused(why))?;
+        self.walker.finish().map_err(|why| self.stores.refused(why))?;
+        self.readers.splitter.cut();
+        self.send().await?;
+        self.readers.splitter.spare.clear();
+        self.uploads.settle(&self.stores).await?;
+        let range = self.readers.manifest.range();
+        let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
+        let (line, id) = (&self.facts.line, &self.facts.id);
+        let manifest = std::mem::take(&mut self.readers.manifest.manifest);
+        let list = std::mem::take(&mut self.readers.splitter.list);
+        let list_name = format!("{id}/files");
+        let files = OptionFuture::from(
+            self.blocks
+                .as_ref()
+                .map(|_| self.stores.put(line.files(id), &list_name, list)),
+        );
+        let (manifest, files_hash) = tokio::join!(self.stores.put(line.manifest(id), id, manifest), files);
+        manifest?;
+        let blocks = self.blocks.clone().zip(files_hash.transpose()?);
+        let Progress { bytes, stored_bytes } = self.progress();
+        let parts = std::mem::take(&mut self.uploads.parts);
         let entry = Catalogue {
-            id: self.facts.id.clone(),
-            cluster: self.facts.line.cluster().to_owned(),
-            incarnation: self.facts.line.incarnation().to_owned(),
+            id: id.clone(),
+            cluster: line.cluster().to_owned(),
+            incarnation: line.incarnation().to_owned(),
             system_id: self.facts.system_id,
             node: self.facts.node.clone(),
             from_standby: self.facts.from_standby,
@@ -155,45 +250,30 @@ impl BackupWriter {
             ended_ms,
             hash: hash_of(&parts),
             parts,
-            bytes: self.bytes,
-            stored_bytes: self.progress.stored_bytes,
+            bytes,
+            stored_bytes,
             manifest_hash,
             parent: self.facts.parent.clone(),
-            tablespaces: self.manifest.tablespaces.all(),
+            tablespaces: self.readers.manifest.tablespaces.all(),
             damaged_pages: self.damaged_pages,
+            blocks: blocks.map(|(blocks, files_hash)| Blocks {
+                files_hash,
+                source_bytes: self.bytes,
+                ..blocks
+            }),
         };
-        self.keep_manifest().await?;
-        let json = serde_json::to_vec_pretty(&entry).map_err(|error| self.refused(error.to_string()))?;
-        for repository in self.repositories.iter() {
-            let key = self.facts.line.backup(&entry.id);
-            let create =
-                || repository.create_own(key.clone(), Kind::Backup, &entry.id, json.clone(), hash(&json));
-            persistently(repository, self.outage, create).await?;
+        let json =
+            serde_json::to_vec_pretty(&entry).map_err(|error| self.stores.refused(error.to_string()))?;
+        for repository in self.stores.repositories.iter() {
+            let key = line.backup(id);
+            let create = || repository.create_own(key.clone(), Kind::Backup, id, json.clone(), hash(&json));
+            persistently(repository, self.stores.outage, create).await?;
             if let Some(lost) = self.lost_meanwhile(repository, &entry).await? {
                 repository.delete(&key).await?;
-                return Err(self.refused(lost));
+                return Err(self.stores.refused(lost));
             }
         }
         Ok(entry)
-    }
-
-    /// The manifest by itself: increments begin with it, and it is not searched for in the archive then.
-    async fn keep_manifest(&mut self) -> Result<(), Error> {
-        let manifest = Arc::new(std::mem::take(&mut self.manifest.manifest));
-        for repository in self.repositories.iter() {
-            let (id, key) = (&self.facts.id, self.facts.line.manifest(&self.facts.id));
-            let create = || {
-                repository.create_own(
-                    key.clone(),
-                    Kind::Manifest,
-                    id,
-                    Whole(Arc::clone(&manifest)),
-                    hash(&manifest),
-                )
-            };
-            persistently(repository, self.outage, create).await?;
-        }
-        Ok(())
     }
 
     /// Whether somebody has begun to delete this backup, or one that it is an increment of. Who deletes says so before it
@@ -205,7 +285,8 @@ impl BackupWriter {
     ) -> Result<Option<String>, Error> {
         let (line, id) = (&self.facts.line, &self.facts.id);
         let swept = repository.exists(&line.sweep(id)).await?;
-        if swept || (!entry.parts.is_empty() && !repository.exists(&line.part(id, 0)).await?) {
+        let first = entry.parts.iter().position(|part| part.exists());
+        if swept || (first.is_some() && !repository.exists(&line.part(id, first.unwrap_or(0))).await?) {
             return Ok(Some(
                 "the backup ran for so long that retention deleted it as abandoned".to_owned(),
             ));
@@ -221,120 +302,31 @@ impl BackupWriter {
         }
         Ok(None)
     }
-
-    async fn send(&mut self) -> Result<(), Error> {
-        while self.in_flight.len() >= IN_FLIGHT {
-            self.settle_one().await?;
-        }
-        let mut next = self.spare.pop().unwrap_or_else(|| Vec::with_capacity(PART));
-        next.clear();
-        let content = std::mem::replace(&mut self.buffer, next);
-        let number = self.parts.len() + self.in_flight.len();
-        let repositories = Arc::clone(&self.repositories);
-        let (key, id) = (
-            self.facts.line.part(&self.facts.id, number),
-            self.facts.id.clone(),
-        );
-        let outage = self.outage;
-        self.in_flight.push_back(tokio::spawn(async move {
-            let content = Arc::new(content);
-            let hashed = Arc::clone(&content);
-            let known = tokio::task::spawn_blocking(move || hash(&hashed)).await;
-            let known = known.map_err(|error| Error::Refused {
-                name: key.clone(),
-                why: error.to_string(),
-            })?;
-            let mut stored = 0;
-            for (index, repository) in repositories.iter().enumerate() {
-                let name = format!("{id}/{number:06}");
-                let create = || {
-                    repository.create_own(
-                        key.clone(),
-                        Kind::Part,
-                        &name,
-                        Whole(Arc::clone(&content)),
-                        known.clone(),
-                    )
-                };
-                let bytes = persistently(repository, outage, create).await?;
-                if index == 0 {
-                    stored = bytes;
-                }
-            }
-            let part = Part {
-                bytes: content.len() as u64,
-                hash: known,
-            };
-            Ok(Written {
-                part,
-                stored,
-                memory: Arc::into_inner(content),
-            })
-        }));
-        Ok(())
-    }
-
-    async fn settle_one(&mut self) -> Result<(), Error> {
-        let Some(oldest) = self.in_flight.pop_front() else {
-            return Ok(());
-        };
-        let written = oldest.await.map_err(|error| self.refused(error.to_string()))??;
-        self.progress.stored_bytes += written.stored;
-        self.progress.bytes += written.part.bytes;
-        self.parts.push(written.part);
-        self.spare.extend(written.memory);
-        Ok(())
-    }
-
-    fn refused(&self, why: String) -> Error {
-        Error::Refused {
-            name: format!("backup \"{}\"", self.facts.id),
-            why,
-        }
-    }
 }
 
-/// A directory's errors, such as a failing disk, do not pass.
-async fn persistently<F: Future<Output = Result<u64, Error>>>(
-    repository: &Repository,
-    outage: Duration,
-    create: impl Fn() -> F,
-) -> Result<u64, Error> {
-    let begun = tokio::time::Instant::now();
-    loop {
-        match create().await {
-            Err(error)
-                if error.is_outage() && !repository.store.is_directory() && begun.elapsed() < outage =>
-            {
-                tokio::time::sleep(RETRY_AFTER).await;
-            }
-            result => return result,
-        }
+/// Everything that reads the server's archive.
+struct Readers {
+    splitter: Splitter,
+    manifest: ManifestCatcher,
+}
+
+impl Visitor for Readers {
+    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+        self.manifest.begin(entry)?;
+        self.splitter.begin(entry)
     }
-}
 
-impl Drop for BackupWriter {
-    fn drop(&mut self) {
-        for part in &self.in_flight {
-            part.abort();
-        }
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
+        self.manifest.content(entry, piece)?;
+        self.splitter.content(entry, piece)
     }
-}
 
-/// A part that is durable in every repository.
-struct Written {
-    part: Part,
-    /// Bytes in the first repository.
-    stored: u64,
-    /// What it was in.
-    memory: Option<Vec<u8>>,
-}
+    fn end(&mut self, entry: &Entry) -> Result<(), String> {
+        self.splitter.end(entry)
+    }
 
-struct Whole(Arc<Vec<u8>>);
-
-impl AsRef<[u8]> for Whole {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
+    fn framing(&mut self, bytes: &[u8]) {
+        self.splitter.framing(bytes);
     }
 }
 

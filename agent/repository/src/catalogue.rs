@@ -52,13 +52,41 @@ pub struct Catalogue {
     /// The server found incorrect page checksums. No standby and no incremental backup is based on it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub damaged_pages: bool,
+    /// Absent in backups by pgctl 0.2.0 and earlier, and in the incremental backups based on those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocks: Option<Blocks>,
+}
+
+/// Describes a backup whose parts have block indexes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blocks {
+    /// BLAKE3 of the file list.
+    pub files_hash: String,
+    /// The parts contain only blocks, and do not form a tar archive.
+    pub packed: bool,
+    /// Size of the archive that the server sent.
+    pub source_bytes: u64,
+    /// The number of leading parts that interrupted attempts wrote.
+    pub resumed_parts: usize,
+    /// Whether the server had data checksums, if known.
+    pub checksums: Option<bool>,
 }
 
 /// One part of a backup's archive.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     pub bytes: u64,
+    /// Empty for a number that a resumed backup skips.
     pub hash: String,
+    /// BLAKE3 of its block index.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<String>,
+}
+
+impl Part {
+    pub(crate) fn exists(&self) -> bool {
+        !self.hash.is_empty()
+    }
 }
 
 /// The hash of an archive of these parts.
@@ -122,6 +150,38 @@ pub async fn manifest_of(repository: &Repository, backup: &Catalogue) -> Result<
 }
 
 impl Catalogue {
+    /// See [`Blocks::packed`].
+    #[must_use]
+    pub fn is_packed(&self) -> bool {
+        self.blocks.as_ref().is_some_and(|blocks| blocks.packed)
+    }
+
+    /// See [`Blocks::source_bytes`].
+    #[must_use]
+    pub fn source_bytes(&self) -> u64 {
+        self.blocks
+            .as_ref()
+            .map_or(self.bytes, |blocks| blocks.source_bytes)
+    }
+
+    /// The key and hash of every object that it needs. Only backups with block indexes need the manifest object.
+    pub(crate) fn objects(&self, line: &Line) -> Vec<(String, String)> {
+        let mut objects = Vec::new();
+        for (number, part) in self.parts.iter().enumerate().filter(|(_, part)| part.exists()) {
+            objects.push((line.part(&self.id, number), part.hash.clone()));
+            objects.extend(
+                part.index
+                    .clone()
+                    .map(|hash| (line.index(&self.id, number), hash)),
+            );
+        }
+        if let Some(blocks) = &self.blocks {
+            objects.push((line.files(&self.id), blocks.files_hash.clone()));
+            objects.push((line.manifest(&self.id), self.manifest_hash.clone()));
+        }
+        objects
+    }
+
     /// The WAL that this backup needs to be of any use, and that is not there. Empty: it is complete.
     #[must_use]
     pub fn lacks(&self, inventory: &Inventory) -> Vec<Hole> {
@@ -238,6 +298,7 @@ pub(crate) mod tests {
             parent: None,
             tablespaces: Vec::new(),
             damaged_pages: false,
+            blocks: None,
         }
     }
 

@@ -7,6 +7,7 @@
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 use std::fmt;
+use std::ops::Range;
 
 /// Bytes of a key.
 pub(crate) const KEY_BYTES: usize = 32;
@@ -109,17 +110,40 @@ pub(crate) fn seal(key: &Secret, salt: &str, header: &[u8], plain: &[u8]) -> Opt
 
 /// Decrypts; `None` if anything is not as it was written.
 pub(crate) fn open(key: &Secret, salt: &str, header: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    let (_, plain) = open_range(key, salt, header, 0, sealed, sealed.len() as u64)?;
+    (!sealed.is_empty()).then_some(plain)
+}
+
+/// The chunks that contain `plain`, in a payload of `stored` bytes.
+pub(crate) fn sealed_range(plain: Range<u64>, stored: u64) -> Range<u64> {
+    let (chunk, sealed) = (CHUNK as u64, (CHUNK + TAG) as u64);
+    plain.start / chunk * sealed..(plain.end.div_ceil(chunk) * sealed).min(stored)
+}
+
+/// Decrypts the chunks at position `start` of a payload of `stored` bytes. Returns them with their plain position.
+pub(crate) fn open_range(
+    key: &Secret,
+    salt: &str,
+    header: &[u8],
+    start: u64,
+    sealed: &[u8],
+    stored: u64,
+) -> Option<(u64, Vec<u8>)> {
     let key = key.of_object(&from_hex(salt)?)?;
-    let chunks = sealed.chunks(CHUNK + TAG);
-    let count = chunks.len();
+    let first = usize::try_from(start).ok()? / (CHUNK + TAG);
+    let count = usize::try_from(stored).ok()?.div_ceil(CHUNK + TAG);
     let mut plain = Vec::with_capacity(sealed.len());
-    for (index, chunk) in chunks.enumerate() {
-        let mut chunk = chunk.to_vec();
+    for (index, chunk) in (first..).zip(sealed.chunks(CHUNK + TAG)) {
+        let from = plain.len();
+        plain.extend_from_slice(chunk);
         let nonce = nonce(index, index + 1 == count);
-        let opened = key.open_in_place(nonce, Aad::from(header), &mut chunk).ok()?;
-        plain.extend_from_slice(opened);
+        let length = key
+            .open_in_place(nonce, Aad::from(header), &mut plain[from..])
+            .ok()?
+            .len();
+        plain.truncate(from + length);
     }
-    (count > 0).then_some(plain)
+    Some(((first * CHUNK) as u64, plain))
 }
 
 fn nonce(index: usize, last: bool) -> Nonce {

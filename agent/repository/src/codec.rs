@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::io::{Read, Write};
-use zstd::bulk::Compressor;
+use zstd::bulk::{Compressor, Decompressor};
 use zstd::zstd_safe::CParameter;
 
 /// How far back quick levels look, as a power of two of bytes. What repeats in WAL and pages repeats soon: the default of 2 MiB costs
@@ -15,7 +15,11 @@ const QUICK_UP_TO: i32 = 3;
 const DEFAULT_LEVEL: i32 = 3;
 const DEFAULT_TABLE_LOG: u32 = 15;
 
+/// A backup part is compressed in frames of this size, which can be read independently.
+pub(crate) const FRAME: usize = 128 << 10;
+
 thread_local! {
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
     static COMPRESSOR: RefCell<Option<(i32, Compressor<'static>)>> = const { RefCell::new(None) };
 }
 
@@ -60,6 +64,40 @@ impl Codec {
                 encoder.write_all(content)?;
                 Ok(encoder.finish()?)
             }
+        }
+    }
+
+    /// Like [`Codec::compress`], with the compressed length of each [`FRAME`] if the codec is Zstandard.
+    pub(crate) fn compress_frames(self, content: &[u8], level: i32) -> std::io::Result<(Vec<u8>, Vec<u32>)> {
+        if self != Codec::Zstd || content.is_empty() {
+            return Ok((self.compress(content, level)?, Vec::new()));
+        }
+        let (mut payload, mut lengths) = (Vec::with_capacity(content.len()), Vec::new());
+        for frame in content.chunks(FRAME) {
+            let compressed = self.compress(frame, level)?;
+            lengths.push(u32::try_from(compressed.len()).map_err(std::io::Error::other)?);
+            payload.extend(compressed);
+        }
+        Ok((payload, lengths))
+    }
+
+    /// Appends the content of one frame, which has exactly `bytes`.
+    pub(crate) fn append_frame(self, frame: &[u8], bytes: usize, into: &mut Vec<u8>) -> std::io::Result<()> {
+        if self != Codec::Zstd {
+            into.extend(self.decompress(frame, bytes)?);
+            return Ok(());
+        }
+        let start = into.len();
+        into.reserve(bytes);
+        let mut end = std::io::Cursor::new(into);
+        end.set_position(start as u64);
+        match DECOMPRESSOR
+            .with_borrow_mut(|decompressor| decompressor.decompress_to_buffer(frame, &mut end))?
+        {
+            length if length == bytes => Ok(()),
+            length => Err(std::io::Error::other(format!(
+                "frame has {length} bytes, expected {bytes}"
+            ))),
         }
     }
 

@@ -158,8 +158,9 @@ impl Step<'_> {
         match self {
             Step::Objects(objects) => objects.iter().map(|listed| listed.key.clone()).collect(),
             Step::Backup(entry) => {
-                let parts = (0..entry.parts.len()).map(|number| line.part(&entry.id, number));
-                parts.chain([line.manifest(&entry.id)]).collect()
+                let mut keys: Vec<String> = entry.objects(line).into_iter().map(|(key, _)| key).collect();
+                keys.extend(entry.blocks.is_none().then(|| line.manifest(&entry.id)));
+                keys
             }
             Step::Dump(dump) => (0..dump.parts.len())
                 .map(|number| line.dump_part(&dump.id, number))
@@ -372,9 +373,9 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
             return Ok(());
         }
         let writer = way.to.encrypting(line, id).await?;
-        let mut content: Vec<(String, String)> = parts(&entry.parts, |number| line.part(id, number));
+        let mut content = entry.objects(line);
         // An older program kept it in the archive only.
-        if self.sizes.contains_key(line.manifest(id).as_str()) {
+        if entry.blocks.is_none() && self.sizes.contains_key(line.manifest(id).as_str()) {
             content.push((line.manifest(id), entry.manifest_hash.clone()));
         }
         if !self.content(&writer, &key, content).await? {

@@ -166,6 +166,7 @@ impl DumpWriter {
             }
         }
         self.dump.parts.push(Part {
+            index: None,
             bytes: content.len() as u64,
             hash: known,
         });

@@ -14,6 +14,8 @@ const MAGIC: &str = "pgctl-object 1 ";
 pub(crate) const HEADER_MAX: usize = 4096;
 /// The longest content that one object may have: larger ones come in parts.
 pub(crate) const CONTENT_MAX: usize = 1 << 30;
+/// The longest content whose frame lengths are certain to fit into the header.
+const FRAMED_MAX: usize = 16 << 20;
 
 /// What an object is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +58,9 @@ pub struct Header {
     /// Bytes that follow the header.
     pub stored: u64,
     pub codec: Codec,
+    /// The compressed length of each frame, if the content has several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub frames: Vec<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cipher: Option<CipherHeader>,
     /// Who wrote it and when, for people.
@@ -106,10 +111,11 @@ pub(crate) fn seal(
     known: Option<String>,
     packing: &Packing,
 ) -> Result<Vec<u8>, String> {
-    let payload = packing
-        .codec
-        .compress(content, packing.level)
-        .map_err(|error| format!("could not compress object: {error}"))?;
+    let compressed = match kind == Kind::Part && content.len() <= FRAMED_MAX {
+        true => packing.codec.compress_frames(content, packing.level),
+        false => (packing.codec.compress(content, packing.level)).map(|payload| (payload, Vec::new())),
+    };
+    let (payload, frames) = compressed.map_err(|error| format!("could not compress object: {error}"))?;
     let no_random = || "could not generate random bytes".to_owned();
     let (cipher, stored) = match &packing.key {
         None => (None, payload.len()),
@@ -129,6 +135,7 @@ pub(crate) fn seal(
         hash: known.unwrap_or_else(|| hash(content)),
         stored: stored as u64,
         codec: packing.codec,
+        frames,
         cipher,
         about,
     };

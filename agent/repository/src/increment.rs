@@ -2,8 +2,10 @@
 //! `INCREMENTAL.name`; every other file whole; and nothing of what was dropped.
 
 use crate::catalogue::Catalogue;
+use crate::tablespaces::LOST_AND_FOUND;
 use agent_core::pg::Lsn;
 use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -26,11 +28,50 @@ pub(crate) fn name_of(path: &str) -> Option<String> {
     Some(format!("{folder}/{name}"))
 }
 
+/// The header of an `INCREMENTAL.` file.
+#[derive(Debug)]
+pub(crate) struct Header {
+    pub pages: Vec<u32>,
+    /// Pages below this number that are not listed come from the parent.
+    pub truncation: u32,
+}
+
+impl Header {
+    /// Pages of the combined file.
+    pub(crate) fn length(&self) -> u32 {
+        self.truncation.max(self.pages.last().map_or(0, |page| page + 1))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct HeaderReader(Vec<u8>);
+
+impl HeaderReader {
+    /// Consumes the bytes of `piece` that belong to the header, and returns the header once it is complete.
+    pub(crate) fn take(&mut self, piece: &mut &[u8]) -> Result<Option<Header>, String> {
+        while let missing @ 1.. = header_bytes(&self.0)? - self.0.len() {
+            if piece.is_empty() {
+                return Ok(None);
+            }
+            let (now, rest) = piece.split_at(piece.len().min(missing));
+            self.0.extend_from_slice(now);
+            *piece = rest;
+        }
+        let count = word(&self.0, 1) as usize;
+        let pages: Vec<u32> = (0..count).map(|at| word(&self.0, 3 + at)).collect();
+        if pages.iter().any(|page| *page >= PAGES_MAX) || !pages.is_sorted_by(|a, b| a < b) {
+            return Err("incremental file has an invalid block list".to_owned());
+        }
+        let truncation = word(&self.0, 2);
+        Ok(Some(Header { pages, truncation }))
+    }
+}
+
 /// One file that is brought from what the last backup had to what this one has.
 #[derive(Debug)]
 pub(crate) struct Increment {
     file: File,
-    header: Vec<u8>,
+    header: HeaderReader,
     plan: Option<Plan>,
 }
 
@@ -56,42 +97,21 @@ impl Increment {
         .map_err(|error| format!("could not open file \"{}\": {error}", path.display()))?;
         Ok(Increment {
             file,
-            header: Vec::new(),
+            header: HeaderReader::default(),
             plan: None,
         })
     }
 
     /// Takes the next bytes.
     pub(crate) fn take(&mut self, mut piece: &[u8]) -> Result<(), String> {
-        while !piece.is_empty() {
-            if self.plan.is_some() {
-                return self.write(piece);
-            }
-            let wanted = header_bytes(&self.header)?;
-            let (now, rest) = piece.split_at(piece.len().min(wanted - self.header.len()));
-            self.header.extend_from_slice(now);
-            piece = rest;
-            self.plan_if_whole()?;
+        if self.plan.is_none() {
+            self.plan = self.header.take(&mut piece)?.map(|header| Plan {
+                length: header.length(),
+                pages: header.pages,
+                done: 0,
+            });
         }
-        Ok(())
-    }
-
-    fn plan_if_whole(&mut self) -> Result<(), String> {
-        if self.header.len() < 12 || self.header.len() < header_bytes(&self.header)? {
-            return Ok(());
-        }
-        let count = word(&self.header, 1) as usize;
-        let pages: Vec<u32> = (0..count).map(|at| word(&self.header, 3 + at)).collect();
-        if pages.iter().any(|page| *page >= PAGES_MAX) || !pages.is_sorted_by(|a, b| a < b) {
-            return Err("incremental file has an invalid block list".to_owned());
-        }
-        let highest = pages.last().map_or(0, |page| page + 1);
-        self.plan = Some(Plan {
-            length: word(&self.header, 2).max(highest),
-            pages,
-            done: 0,
-        });
-        Ok(())
+        self.write(piece)
     }
 
     fn write(&mut self, mut piece: &[u8]) -> Result<(), String> {
@@ -180,7 +200,11 @@ pub(crate) fn remove_all_but(folder: &Path, listed: &BTreeSet<PathBuf>) -> Resul
     let is_link = folder.is_symlink();
     for entry in fs::read_dir(folder).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
-        if is_link && !listed.contains(&path) {
+        if (is_link && !listed.contains(&path))
+            || [crate::over::MARK, LOST_AND_FOUND]
+                .iter()
+                .any(|name| path.ends_with(name))
+        {
             continue;
         }
         if path.is_dir() {
@@ -206,25 +230,48 @@ pub(crate) fn make_whole(into: &Path, changed: &BTreeSet<String>) -> Result<(), 
     os_account::write(&label, whole).map_err(|error| format!("{LABEL}: {error}"))?;
     let path = into.join(MANIFEST);
     let text = os_account::read_large(&path).map_err(|error| format!("{MANIFEST}: {error}"))?;
-    let mut manifest: Value =
+    let mut manifest: Manifest =
         serde_json::from_slice(&text).map_err(|error| format!("{MANIFEST}: {error}"))?;
-    let files = manifest.get_mut("Files").and_then(Value::as_array_mut);
-    for file in files.ok_or_else(|| format!("{MANIFEST} lists no files"))? {
-        let Some(listed) = file.get("Path").and_then(Value::as_str).map(str::to_owned) else {
-            continue;
-        };
-        let name = name_of(&listed).filter(|name| changed.contains(name));
-        let name = name.or_else(|| (listed == LABEL).then_some(listed));
-        if let (Some(name), Some(file)) = (name, file.as_object_mut()) {
+    drop(text);
+    for file in &mut manifest.files {
+        let Some(listed) = &file.path else { continue };
+        let name = name_of(listed).unwrap_or_else(|| listed.clone());
+        if changed.contains(&name) || name == LABEL {
             let (bytes, sum) = measure(&into.join(&name)).map_err(|error| format!("{name}: {error}"))?;
-            file.insert("Path".to_owned(), name.into());
-            file.insert("Size".to_owned(), bytes.into());
-            file.insert("Checksum-Algorithm".to_owned(), "CRC32C".into());
-            file.insert("Checksum".to_owned(), sum.into());
+            (file.path, file.bytes) = (Some(name), bytes);
+            (file.algorithm, file.checksum) = (Some("CRC32C".to_owned()), Some(sum));
         }
     }
-    let written = written(&manifest).ok_or_else(|| format!("{MANIFEST} is invalid"))?;
+    let written = written(&manifest).map_err(|error| format!("{MANIFEST}: {error}"))?;
     os_account::write(&path, written).map_err(|error| format!("{MANIFEST}: {error}"))
+}
+
+#[derive(Deserialize)]
+struct Manifest {
+    #[serde(rename = "PostgreSQL-Backup-Manifest-Version")]
+    version: Option<Value>,
+    #[serde(rename = "System-Identifier")]
+    system_id: Option<Value>,
+    #[serde(rename = "Files")]
+    files: Vec<ManifestFile>,
+    #[serde(rename = "WAL-Ranges")]
+    ranges: Vec<Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ManifestFile {
+    #[serde(rename = "Path", skip_serializing_if = "Option::is_none")]
+    path: Option<String>,
+    #[serde(rename = "Encoded-Path", skip_serializing_if = "Option::is_none")]
+    encoded_path: Option<String>,
+    #[serde(rename = "Size")]
+    bytes: u64,
+    #[serde(rename = "Last-Modified", skip_serializing_if = "Option::is_none")]
+    modified: Option<String>,
+    #[serde(rename = "Checksum-Algorithm", skip_serializing_if = "Option::is_none")]
+    algorithm: Option<String>,
+    #[serde(rename = "Checksum", skip_serializing_if = "Option::is_none")]
+    checksum: Option<String>,
 }
 
 /// Bytes and checksum of a file, as a manifest has them.
@@ -249,25 +296,35 @@ fn measure(path: &Path) -> std::io::Result<(u64, String)> {
 }
 
 /// A manifest as the server writes it: the last line has the hash of all before it.
-fn written(manifest: &Value) -> Option<String> {
-    let of = manifest.as_object()?;
+fn written(manifest: &Manifest) -> serde_json::Result<String> {
+    fn list(text: &mut String, name: &str, items: &[impl Serialize]) -> serde_json::Result<()> {
+        text.push_str(&format!("\"{name}\": ["));
+        for (number, item) in items.iter().enumerate() {
+            text.push_str(if number == 0 { "\n" } else { ",\n" });
+            text.push_str(&serde_json::to_string(item)?);
+        }
+        text.push_str("\n],\n");
+        Ok(())
+    }
     let mut text = String::from("{");
-    for name in ["PostgreSQL-Backup-Manifest-Version", "System-Identifier"] {
-        if let Some(value) = of.get(name) {
+    let head = [
+        ("PostgreSQL-Backup-Manifest-Version", &manifest.version),
+        ("System-Identifier", &manifest.system_id),
+    ];
+    for (name, value) in head {
+        if let Some(value) = value {
             text.push_str(&format!(" \"{name}\": {value},\n"));
         }
     }
-    for (name, end) in [("Files", "],\n"), ("WAL-Ranges", "],\n")] {
-        let list: Vec<String> = of.get(name)?.as_array()?.iter().map(Value::to_string).collect();
-        text.push_str(&format!("\"{name}\": [\n{}\n{end}", list.join(",\n")));
-    }
+    list(&mut text, "Files", &manifest.files)?;
+    list(&mut text, "WAL-Ranges", &manifest.ranges)?;
     let hash: String = digest(&SHA256, text.as_bytes())
         .as_ref()
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect();
     text.push_str(&format!("\"Manifest-Checksum\": \"{hash}\"}}\n"));
-    Some(text)
+    Ok(text)
 }
 
 #[cfg(test)]

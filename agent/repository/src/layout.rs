@@ -162,6 +162,15 @@ impl Line {
         format!("{self}/backups/{id}/parts/{number:06}")
     }
 
+    /// The block index of a part.
+    pub(crate) fn index(&self, id: &str, number: usize) -> String {
+        format!("{self}/backups/{id}/index/{number:06}")
+    }
+
+    pub(crate) fn files(&self, id: &str) -> String {
+        format!("{self}/backups/{id}/files")
+    }
+
     /// Everything of a backup.
     pub(crate) fn backup_folder(&self, id: &str) -> String {
         format!("{self}/backups/{id}")
@@ -241,6 +250,11 @@ impl Line {
 
     pub(crate) fn drill(&self, id: &str) -> String {
         format!("{self}/drills/{id}")
+    }
+
+    /// Names the incarnation that replaced this one.
+    pub(crate) fn successor(&self) -> String {
+        format!("{self}/successor")
     }
 
     pub(crate) fn owners(&self) -> String {

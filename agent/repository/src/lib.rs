@@ -15,17 +15,18 @@
 //! | `wal`, `mending` | archived WAL: put and get; what lies damaged under a file's name |
 //! | `inventory`, `given_up` | which segments are there, which are missing, and which belong to a line; which were let go of |
 //! | `tar`, `backup`, `catalogue`, `take_up` | base backups; one whose writer died between the repositories |
+//! | `blocks`, `uploads`, `part_reader` | block indexes: incremental and resumed backups, delta restores; parallel transfers |
 //! | `tablespaces`, `tablespace_records` | where they were, and where a restore puts them; WAL that makes one |
 //! | `wal_records`, `whereabouts` | the records in a segment; where among them the target of a restore is |
 //! | `dump`, `dump_folder` | logical dumps; those of several files |
 //! | `evidence` | what drills found |
 //! | `plan`, `unpack`, `over`, `increment` | what a restore would do, and doing it |
 //! | `retention`, `marks`, `expiry` | what is kept and what goes: the decision, what a person says about it, carrying it out |
-//! | `owner` | which cluster archives into a line |
+//! | `owner`, `succession` | which cluster archives into a line; which line replaced it |
 //! | `verify` | reading it all, and mending it from another repository |
 //! | `copy` | filling it from another repository |
 //! | `survey`, `adoption` | what lies there, and a change of keys; a lost marker, or all lost with it |
-//! | `recovery` | what a restored server may fetch, and what it must find |
+//! | `recovery`, `read_ahead` | what a restored server may fetch, and what it must find |
 //!
 //! *Invariant:* an object is created once and never overwritten, unless it is damaged; only `expiry` deletes.
 //! *Invariant:* content is given out only after its hash was verified.
@@ -36,6 +37,7 @@
 mod adoption;
 mod backup;
 mod ballast;
+mod blocks;
 mod bucket;
 mod catalogue;
 mod cipher;
@@ -66,14 +68,18 @@ mod mending;
 mod over;
 mod owner;
 mod page_header;
+mod part_reader;
 mod patience;
 mod permissions;
 mod plan;
+mod read_ahead;
 mod recovery;
+mod relation_file;
 mod repository;
 mod retention;
 mod staging;
 mod store;
+mod succession;
 mod survey;
 mod tablespace_records;
 mod tablespaces;
@@ -83,6 +89,7 @@ mod take_up;
 mod tar;
 mod timestamp;
 mod unpack;
+mod uploads;
 mod verify;
 mod wal;
 mod wal_check;
@@ -93,9 +100,10 @@ mod whereabouts;
 mod writing;
 
 pub use adoption::{adopt, begin_anew};
-pub use backup::{BackupFacts, BackupWriter, Progress};
+pub use backup::{BackupFacts, BackupWriter, Progress, Reuse};
+pub use blocks::{Interrupted, Seed, interrupted};
 pub use bucket::{Azure, Gcs, S3};
-pub use catalogue::{Catalogue, Part, backups, chain, complete, manifest_of, readable_backups};
+pub use catalogue::{Blocks, Catalogue, Part, backups, chain, complete, manifest_of, readable_backups};
 pub use cipher::Secret;
 pub use codec::Codec;
 pub use config::{Place, RepositoryConfig};
@@ -109,15 +117,18 @@ pub use forecast::{Forecast, Pace, Times, pace};
 pub use given_up::{GivenUp, given_up, note_given_up, still_missing};
 pub use inventory::{Hole, Inventory, Span, inventory};
 pub use layout::Line;
-pub use listing::inventory_for;
+pub use listing::{GapSearch, inventory_for, inventory_from};
 pub use marks::{Pin, Proof, pin, pins, proofs, unpin};
+pub use over::is_interrupted;
 pub use owner::{Owner, claim, owner, take_over};
 pub use page_header::{SegmentFacts, check_segment};
 pub use plan::{Plan, Target, Unplannable, Wish, plan};
+pub use read_ahead::ReadAhead;
 pub use recovery::{LastSegment, RecoveryOrder};
 pub use repository::Repository;
 pub use retention::{Age, Doomed, Expired, Facts, Kept, Policy, Reason, Verdict, Window, decide, windows};
 pub use store::Listed;
+pub use succession::{predecessors, supersede};
 pub use survey::{Heap, LineSurvey, Rekeyed, Survey, rekey, survey};
 pub use tablespaces::{Placed, Remap, Room, Tablespace, check as check_places, place, room, sizes};
 pub use take_up::take_up;
@@ -125,7 +136,7 @@ pub use timestamp::{
     parse as parse_time, parse_exactly as parse_time_exactly, show as show_time,
     show_exactly as show_time_exactly,
 };
-pub use unpack::{Unpacked, restore_into, restore_over};
+pub use unpack::{Destination, Unpacked, restore, restore_into, restore_over};
 pub use verify::{Finding, Share, Verified, Wrong, mend, mend_segment, verify};
 pub use wal::{Fetched, Source, Stored, WalFileContent};
 pub use wal_check::{Damage, Fault};

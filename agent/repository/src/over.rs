@@ -1,19 +1,20 @@
 //! Restoring over a data directory that is there: what is right already is not written again.
 //!
-//! What is there is compared byte by byte with what comes out of the backup; sizes, times and names prove nothing.
+//! Files are compared by content; sizes, times and names prove nothing.
 
-use crate::tablespaces::Placed;
+use crate::tablespaces::{self, Placed};
 use agent_core::pg::SystemId;
+use nix::fcntl::{Flock, FlockArg};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 pub(crate) const CONTROL_FILE: &str = "global/pg_control";
 /// Under this name the new control file waits until everything else is in place.
 pub(crate) const NEXT_CONTROL_FILE: &str = "global/pg_control.pgctl";
 /// Says whose data they were while there is no control file.
-const MARK: &str = "pgctl.restoring";
+pub(crate) const MARK: &str = "pgctl.restoring";
 
 /// A file that is there, and what it shall be.
 pub(crate) struct Compared {
@@ -76,14 +77,15 @@ fn read_up_to(file: &mut File, into: &mut [u8]) -> io::Result<usize> {
 }
 
 /// Makes sure that it is a data directory of `system_id` that nobody uses, and that nobody can start it until it is whole.
-pub(crate) fn prepare(into: &Path, system_id: SystemId) -> Result<(), String> {
+pub(crate) fn prepare(into: &Path, system_id: SystemId, places: &[Placed]) -> Result<Flock<File>, String> {
     let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     if let Some(pid) = user_of(into) {
         return Err(format!(
             "directory is in use by process {pid}; stop the server first"
         ));
     }
-    no_links(into)?;
+    no_links(into, &into.join(tablespaces::FOLDER))?;
+    check_tablespaces(into, places)?;
     let (control, mark) = (into.join(CONTROL_FILE), into.join(MARK));
     let found = match os_account::read(&control) {
         Ok(bytes) => bytes
@@ -109,13 +111,106 @@ pub(crate) fn prepare(into: &Path, system_id: SystemId) -> Result<(), String> {
             );
         }
     }
-    let mut file = os_account::create(&mark).map_err(|error| failed(&mark, error))?;
-    let written = writeln!(file, "{system_id}").and_then(|()| file.sync_all());
-    written.map_err(|error| failed(&mark, error))?;
+    let lock = begin(into, system_id)?;
     match os_account::remove_file(&control) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(&control, error)),
-        _ => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(&control, error)),
+        Err(_) => {}
+        // Otherwise a power loss could leave the old control file with new pages.
+        Ok(()) => flush_directory(control.parent().unwrap_or(into))?,
     }
+    // The directories that they point to may belong to another server, and stay as they are.
+    for (link, _) in tablespace_links(into) {
+        if !places
+            .iter()
+            .any(|place| link == link_of(into, place) && is_linked(into, place))
+        {
+            os_account::remove_file(&link).map_err(|error| failed(&link, error))?;
+        }
+    }
+    Ok(lock)
+}
+
+/// Marks the directory as an unfinished restore. The lock keeps a second restore out.
+pub(crate) fn begin(into: &Path, system_id: SystemId) -> Result<Flock<File>, String> {
+    let mark = into.join(MARK);
+    let failed = |error: io::Error| format!("could not write file \"{}\": {error}", mark.display());
+    let open = || {
+        File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&mark)
+    };
+    let file = os_account::scope(open).map_err(failed)?;
+    let mut file = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
+        nix::Error::EWOULDBLOCK => "another restore is writing to this directory".to_owned(),
+        errno => failed(errno.into()),
+    })?;
+    let text = format!("{system_id}\n");
+    file.write_all(text.as_bytes())
+        .and_then(|()| file.set_len(text.len() as u64))
+        .and_then(|()| file.sync_all())
+        .map_err(failed)?;
+    flush_directory(into)?;
+    Ok(file)
+}
+
+/// Whether `directory` contains a restore that did not finish. The next restore into it continues that one.
+#[must_use]
+pub fn is_interrupted(directory: &Path) -> bool {
+    directory.join(MARK).is_file() && !directory.join(CONTROL_FILE).exists()
+}
+
+fn flush_directory(directory: &Path) -> Result<(), String> {
+    os_account::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(|error| format!("could not flush \"{}\": {error}", directory.display()))
+}
+
+fn link_of(into: &Path, place: &Placed) -> PathBuf {
+    into.join(tablespaces::FOLDER).join(place.oid.to_string())
+}
+
+pub(crate) fn is_linked(into: &Path, place: &Placed) -> bool {
+    let target = link_of(into, place).canonicalize();
+    target.is_ok_and(|target| place.to.canonicalize().is_ok_and(|to| to == target))
+}
+
+/// Each link in `pg_tblspc`, with its target if that exists.
+fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, Option<PathBuf>)> {
+    let entries = fs::read_dir(data_dir.join(tablespaces::FOLDER))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let links = entries.map(|entry| entry.path()).filter(|path| path.is_symlink());
+    links
+        .map(|link| (link.clone(), link.canonicalize().ok()))
+        .collect()
+}
+
+/// A tablespace is overwritten only if the directory links to it and no running server does. The others must be empty.
+fn check_tablespaces(into: &Path, places: &[Placed]) -> Result<(), String> {
+    let (linked, new): (Vec<Placed>, Vec<Placed>) =
+        places.iter().cloned().partition(|place| is_linked(into, place));
+    tablespaces::check(into, &new)?;
+    for place in linked {
+        let location = place.to.canonicalize().ok();
+        let uses = |cwd: &Path| {
+            tablespace_links(cwd)
+                .iter()
+                .any(|(_, target)| *target == location)
+        };
+        if let Some(pid) = process_in(uses) {
+            return Err(format!(
+                "tablespace {0} at \"{1}\" is in use by process {pid}; stop that server, or choose another \
+                 location with --tablespace-map {0}=DIR",
+                place.oid,
+                place.to.display()
+            ));
+        }
+        no_links(&place.to, Path::new(""))?;
+    }
+    Ok(())
 }
 
 /// Everything is in place but the control file: it comes once all of it is on the disk, so that a power cut leaves no
@@ -131,38 +226,44 @@ pub(crate) fn finish(into: &Path, places: &[Placed]) -> Result<(), String> {
     let control = into.join(CONTROL_FILE);
     os_account::rename(into.join(NEXT_CONTROL_FILE), &control)
         .map_err(|error| format!("{NEXT_CONTROL_FILE}: {error}"))?;
-    let folder = control.parent().unwrap_or(into);
-    os_account::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .map_err(|error| format!("{}: {error}", flushed(folder)))
+    flush_directory(control.parent().unwrap_or(into))?;
+    os_account::remove_file(into.join(MARK)).map_err(|error| format!("{MARK}: {error}"))
 }
 
 /// Server processes work in their data directory.
 fn user_of(into: &Path) -> Option<i32> {
     let into = into.canonicalize().ok()?;
+    process_in(|cwd| cwd == into)
+}
+
+/// Another process whose working directory satisfies `wanted`.
+fn process_in(wanted: impl Fn(&Path) -> bool) -> Option<i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     let own = i32::try_from(std::process::id()).ok();
     pids.find(|pid| {
-        Some(*pid) != own && fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == into)
+        Some(*pid) != own && fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| wanted(&cwd))
     })
 }
 
-/// Nothing is written or removed outside of the directory.
-fn no_links(folder: &Path) -> Result<(), String> {
+/// Nothing is written or removed outside of the directory, except through the links in `allowed`.
+fn no_links(folder: &Path, allowed: &Path) -> Result<(), String> {
     let failed = |error: io::Error| format!("{}: {error}", folder.display());
     for entry in fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
+        if entry.file_name() == tablespaces::LOST_AND_FOUND {
+            continue;
+        }
         let kind = entry.file_type().map_err(failed)?;
-        if kind.is_symlink() {
+        if kind.is_symlink() && folder != allowed {
             return Err(format!(
-                "\"{}\" is a symbolic link: delta restore does not support tablespaces or a separate WAL \
-                 volume; restore into an empty directory",
+                "\"{}\" is a symbolic link: delta restore does not follow links other than those \
+                 to tablespaces; restore into an empty directory",
                 entry.path().display()
             ));
         }
         if kind.is_dir() {
-            no_links(&entry.path())?;
+            no_links(&entry.path(), allowed)?;
         }
     }
     Ok(())
@@ -209,7 +310,7 @@ mod tests {
         let into = home.path().join("data");
         fs::create_dir_all(into.join("global")).expect("folders");
         let control = |id: u64| fs::write(into.join(CONTROL_FILE), [&id.to_le_bytes()[..], b"rest"].concat());
-        let refused = |what: &str| prepare(&into, SystemId(7)).expect_err(what);
+        let refused = |what: &str| prepare(&into, SystemId(7), &[]).expect_err(what);
         assert!(refused("nobody's").contains("neither empty"));
         control(8).expect("written");
         assert!(refused("another system's").contains("system identifier 8"));
@@ -230,9 +331,9 @@ mod tests {
         std::os::unix::fs::symlink("/tmp", into.join("pg_wal")).expect("a link");
         assert!(refused("a link").contains("is a symbolic link"));
         fs::remove_file(into.join("pg_wal")).expect("removed");
-        prepare(&into, SystemId(7)).expect("taken");
+        prepare(&into, SystemId(7), &[]).expect("taken");
         assert!(!into.join(CONTROL_FILE).exists(), "it cannot be started half way");
-        prepare(&into, SystemId(7)).expect("and again, after it was broken off");
-        prepare(&into, SystemId(8)).expect_err("it is still the other one's");
+        prepare(&into, SystemId(7), &[]).expect("and again, after it was broken off");
+        prepare(&into, SystemId(8), &[]).expect_err("it is still the other one's");
     }
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 /// How many calls into one directory may be under way at once: so many threads it can keep.
 pub(crate) const CALLS: usize = 4;
@@ -49,21 +49,26 @@ impl Patience {
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, Impatient> {
         self.look()?;
-        let places = Arc::clone(&self.places);
-        let Ok(place) = tokio::time::timeout(deadline, places.acquire_owned()).await else {
-            self.look()?;
-            return Err(Impatient::Late);
-        };
-        // One of those that were waited for may have turned out to hang.
-        self.look()?;
+        // The task waits for the permit. A caller that is not being polled, as in a buffered stream, would keep it unused.
+        let (mut started, has_started) = oneshot::channel();
+        let calls = self.clone();
         let mut working = tokio::spawn(async move {
             // Kept for as long as the call keeps its thread.
-            let _place = place;
-            work.await
+            let _place = tokio::select! {
+                place = calls.places.acquire() => place,
+                () = started.closed() => return None,
+            };
+            // One of the calls that it waited for may have turned out to hang.
+            calls.look().ok()?;
+            started.send(()).ok()?;
+            Some(work.await)
         });
+        if !matches!(tokio::time::timeout(deadline, has_started).await, Ok(Ok(()))) {
+            self.look()?;
+            return Err(Impatient::Late);
+        }
         match tokio::time::timeout(deadline, &mut working).await {
-            Ok(Ok(done)) => Ok(done),
-            Ok(Err(_)) => Err(Impatient::Late),
+            Ok(done) => done.ok().flatten().ok_or(Impatient::Late),
             Err(_) => {
                 let overdue = Arc::clone(&self.overdue);
                 overdue.fetch_add(1, Ordering::Relaxed);
@@ -173,5 +178,17 @@ mod tests {
             again = look_at(path, SHORT, || true).await;
         }
         assert_eq!(again, Ok(true));
+    }
+
+    #[tokio::test]
+    async fn callers_that_are_not_polled_block_no_other_call() {
+        let (calls, deadline) = (Patience::new(), Duration::from_secs(20));
+        let mut paused: Vec<_> = (0..3 * CALLS)
+            .map(|_| Box::pin(calls.wait(deadline, async {})))
+            .collect();
+        for call in &mut paused {
+            assert!(futures::poll!(call).is_pending());
+        }
+        assert_eq!(calls.wait(deadline, async { 7 }).await, Ok(7));
     }
 }

@@ -269,7 +269,7 @@ impl Repository {
         Ok(bytes)
     }
 
-    async fn sealed(
+    pub(crate) async fn sealed(
         &self,
         kind: Kind,
         name: &str,
@@ -340,15 +340,20 @@ impl Repository {
         content: impl AsRef<[u8]> + Send + 'static,
         hash: String,
     ) -> Result<u64, Error> {
-        let about = BTreeMap::new();
-        let known = Some(hash.clone());
-        let (_, bytes) = self
-            .create_hashed(key.clone(), kind, name, about, content, known)
+        let object = self
+            .sealed(kind, name, BTreeMap::new(), content, Some(hash.clone()))
             .await?;
-        match self.header(&key).await {
-            Ok(header) if header.hash == hash => Ok(bytes),
-            Ok(_) => Err(self.damaged(&key, "object already exists with different content: duplicate ID")),
-            Err(error) if error.is_missing() => Err(self.forgetful(&key)),
+        let bytes = object.len() as u64;
+        self.create_sealed(&key, object, &hash).await.map(|()| bytes)
+    }
+
+    /// [`Repository::create_own`] of the result of [`Repository::sealed`].
+    pub(crate) async fn create_sealed(&self, key: &str, object: Bytes, hash: &str) -> Result<(), Error> {
+        self.store.create(key, object).await?;
+        match self.header(key).await {
+            Ok(header) if header.hash == hash => Ok(()),
+            Ok(_) => Err(self.damaged(key, "object already exists with different content: duplicate ID")),
+            Err(error) if error.is_missing() => Err(self.forgetful(key)),
             Err(error) => Err(error),
         }
     }
@@ -456,7 +461,7 @@ impl Repository {
     }
 
     /// A store that lost its mount, or whose bucket is gone, says "not there" to everything; ours has its marker.
-    async fn truly_missing(&self, key: &str) -> Error {
+    pub(crate) async fn truly_missing(&self, key: &str) -> Error {
         match read_marker(&self.store).await {
             Ok(Some(marker)) if marker.id == *self.id => Error::Missing {
                 repository: self.name().to_owned(),

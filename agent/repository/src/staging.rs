@@ -8,6 +8,7 @@ use crate::error::Error;
 use crate::inventory::Inventory;
 use crate::layout::{Line, MARKER};
 use crate::plan::Target;
+use crate::read_ahead::ReadAhead;
 use crate::recovery::RecoveryOrder;
 use crate::repository::Repository;
 use crate::store::Store;
@@ -16,10 +17,11 @@ use crate::wal_name::{Segment, WalName};
 use crate::wal_records::Pages;
 use crate::whereabouts::is_reached;
 use agent_core::pg::{Lsn, TimelineId};
-use futures::{StreamExt, stream};
+use std::collections::VecDeque;
+use tokio::task::JoinHandle;
 
-/// Number of segments that are fetched concurrently.
-const CONCURRENCY: usize = 4;
+/// Number of segments that are written concurrently.
+const CONCURRENCY: usize = 3;
 /// Number of segments that are copied after the one with the target. Records span segments, and the server reads ahead.
 const MARGIN: usize = 2;
 
@@ -58,14 +60,15 @@ impl RecoveryOrder {
             }
         }
 
-        let mut fetches = stream::iter(self.segments())
-            .map(|segment| async move { (segment, self.fetch(source, WalName::Segment(segment)).await) })
-            .buffered(CONCURRENCY);
+        let mut ahead = ReadAhead::new(self.clone(), source.clone());
         let mut copied = 0;
         let mut remaining: Option<usize> = None;
-        while remaining != Some(0)
-            && let Some((segment, fetched)) = fetches.next().await
-        {
+        let mut storing = VecDeque::new();
+        for segment in self.segments() {
+            if remaining == Some(0) {
+                break;
+            }
+            let fetched = ahead.fetch(WalName::Segment(segment)).await;
             let file = match fetched {
                 Ok(Some(file)) => file,
                 Ok(None) => continue,
@@ -78,11 +81,17 @@ impl RecoveryOrder {
                 Some(count) => Some(count - 1),
                 None => contains_target(&file.content, start, target, consistent).then_some(MARGIN),
             };
-            as_account(
-                &directory,
-                store(&local, line.segment(segment), WalName::Segment(segment), file),
-            )?;
+            let (directory, local, key) = (directory.clone(), local.clone(), line.segment(segment));
+            storing.push_back(tokio::task::spawn_blocking(move || {
+                as_account(&directory, store(&local, key, WalName::Segment(segment), file))
+            }));
+            if storing.len() > CONCURRENCY {
+                stored(storing.pop_front()).await?;
+            }
             copied += 1;
+        }
+        while !storing.is_empty() {
+            stored(storing.pop_front()).await?;
         }
         Ok(copied)
     }
@@ -123,6 +132,12 @@ fn as_account<T: Send>(
     std::thread::scope(|threads| threads.spawn(run).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         .map_err(Error::file("write to", directory))?
+}
+
+async fn stored(task: Option<JoinHandle<Result<(), Error>>>) -> Result<(), Error> {
+    let Some(task) = task else { return Ok(()) };
+    task.await
+        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 async fn store(local: &Repository, key: String, name: WalName, file: Fetched) -> Result<(), Error> {

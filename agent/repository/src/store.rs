@@ -243,6 +243,17 @@ impl Store {
         }
     }
 
+    /// Like [`Store::get`], for a range of bytes.
+    pub(crate) async fn range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Option<Bytes>, Error> {
+        let (inner, path) = self.at(key);
+        let get = async move { inner.get_range(&path, range).await };
+        match self.within("read", key, get).await? {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed("read", key)(error)),
+        }
+    }
+
     /// The first bytes of an object, `most` at the utmost, and how many there are in all.
     pub(crate) async fn beginning(&self, key: &str, most: u64) -> Result<Option<(Bytes, u64)>, Error> {
         let (inner, path) = self.at(key);

@@ -15,7 +15,7 @@ pub(crate) const FOLDER: &str = "pg_tblspc";
 const PATH_MAX: usize = 99;
 /// What else may lie where a tablespace shall be: what an agent set aside there, and what a file system of its own has.
 const SET_ASIDE: [&str; 2] = [".before-restore-", ".diverged-"];
-const LOST_AND_FOUND: &str = "lost+found";
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// A tablespace of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +75,11 @@ impl Remap {
         }
     }
 
+    #[must_use]
+    pub fn target(&self) -> &Path {
+        &self.new
+    }
+
     fn means(&self, space: &Tablespace) -> bool {
         self.old.parse() == Ok(space.oid) || trimmed(Path::new(&self.old)) == trimmed(&space.location)
     }
@@ -91,7 +96,7 @@ fn trimmed(path: &Path) -> PathBuf {
 pub fn sizes(chain: &[&Catalogue]) -> (u64, Vec<Tablespace>) {
     let of_data = |entry: &&Catalogue| {
         let outside = entry.tablespaces.iter().map(|space| space.bytes).sum();
-        entry.bytes.saturating_sub(outside)
+        entry.source_bytes().saturating_sub(outside)
     };
     let largest = |space: &Tablespace| Tablespace {
         bytes: chain
@@ -376,6 +381,9 @@ impl Links {
         folders.recursive(true).mode(0o700);
         for place in places {
             os_account::scope(|| folders.create(&place.to)).map_err(|error| failed(&place.to, error))?;
+            if crate::over::is_linked(into, place) {
+                continue;
+            }
             let link = into.join(FOLDER).join(place.oid.to_string());
             os_account::scope(|| folders.create(into.join(FOLDER)))
                 .and_then(|()| os_account::symlink(&place.to, &link))

@@ -246,12 +246,17 @@ async fn what_cannot_be_placed_is_refused_before_anything_is_written() {
         .expect_err("in the data directory");
     fs::create_dir_all(rig.at("data/global")).expect("a folder");
     fs::write(rig.at("data/global/pg_control"), 77_u64.to_le_bytes()).expect("written");
-    let over = restore_over(&rig.repository, &backup, &rig.at("data"), |_| (), |_| Ok(())).await;
-    let said = over.expect_err("with tablespaces").to_string();
-    assert!(
-        said.contains("tablespaces") && said.contains("empty directory"),
-        "{said}"
-    );
+    let over = restore_over(
+        &rig.repository,
+        &backup,
+        &rig.at("data"),
+        &inside,
+        |_| (),
+        |_| Ok(()),
+    )
+    .await;
+    let said = over.expect_err("in the data directory").to_string();
+    assert!(said.contains("overlaps"), "{said}");
     assert!(rig.at("data/global/pg_control").exists(), "nothing was touched");
 }
 

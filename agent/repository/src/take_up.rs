@@ -84,13 +84,8 @@ async fn has_content(repository: &Repository, line: &Line, entry: &Catalogue) ->
     {
         return Ok(false);
     }
-    let parts: Vec<(String, String)> = entry
-        .parts
-        .iter()
-        .enumerate()
-        .map(|(number, part)| (line.part(&entry.id, number), part.hash.clone()))
-        .collect();
-    let looks = parts
+    let looks = entry
+        .objects(line)
         .into_iter()
         .map(|(key, hash)| async move { (repository.header(&key).await, hash) });
     let mut looks = futures::stream::iter(looks).buffer_unordered(AT_ONCE);

@@ -28,6 +28,8 @@ pub(crate) trait Visitor {
     fn begin(&mut self, entry: &Entry) -> Result<(), String>;
     fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String>;
     fn end(&mut self, entry: &Entry) -> Result<(), String>;
+    /// Receives the bytes that are not content: headers and padding.
+    fn framing(&mut self, _: &[u8]) {}
 }
 
 /// Takes an archive apart.
@@ -55,10 +57,12 @@ impl Walker {
             } else if self.padding > 0 {
                 let skipped = take(self.padding, bytes.len());
                 self.padding -= skipped as u64;
+                visitor.framing(&bytes[..skipped]);
                 bytes = &bytes[skipped..];
             } else {
                 let wanted = (BLOCK - self.header.len()).min(bytes.len());
                 self.header.extend_from_slice(&bytes[..wanted]);
+                visitor.framing(&bytes[..wanted]);
                 bytes = &bytes[wanted..];
                 if self.header.len() == BLOCK {
                     let header = std::mem::take(&mut self.header);
@@ -154,7 +158,7 @@ fn parse(header: &[u8]) -> Result<Entry, String> {
 }
 
 /// The path, which may not lead out of the folder that it is unpacked into.
-fn safe(path: &str) -> Result<String, String> {
+pub(crate) fn safe(path: &str) -> Result<String, String> {
     let words: Vec<&str> = path
         .split('/')
         .filter(|word| !word.is_empty() && *word != ".")

@@ -1,5 +1,6 @@
 //! Putting a base backup back onto a disk, with all that it is an increment of.
 
+use crate::blocks::{self, Seed};
 use crate::catalogue::{Catalogue, hash_of};
 use crate::early_flush::EarlyFlush;
 use crate::error::Error;
@@ -31,12 +32,95 @@ pub struct Unpacked {
     pub kept: u64,
 }
 
-/// Writes the files of `backup` into the empty directory `into`, and those of its tablespaces into `places`; of an increment,
-/// the full backup first, and then what each one changed. Every part is verified before any of it is used, and each archive at its end. The server's control
-/// file comes last, so what was broken off cannot be started; `ready` is called before it comes, to prepare the recovery.
+/// Where a backup is restored to.
+#[derive(Debug, Clone)]
+pub struct Destination<'a> {
+    /// An existing directory. It must be empty or contain an interrupted restore, unless `delta` is set.
+    pub into: &'a Path,
+    pub places: &'a [Placed],
+    /// `into` may be a data directory of the same cluster. Its matching blocks stay, and everything else is replaced.
+    pub delta: bool,
+    pub seed: Option<Seed>,
+}
+
+/// Restores `backup` with the backups that it depends on. All content is verified before it is written. The control
+/// file comes last, so an interrupted restore cannot be started; `ready` is called before that, to prepare the recovery.
 ///
 /// # Errors
-/// `into` is not an empty directory, the tablespaces have other places than [`crate::check_places`] allows, a part is missing or damaged, or a file cannot be written.
+/// The destination is not usable, an object is missing or damaged, or a file cannot be written.
+pub async fn restore(
+    repository: &Repository,
+    backup: &Catalogue,
+    mut destination: Destination<'_>,
+    mut progress: impl FnMut(u64),
+    ready: impl FnOnce(&Path) -> Result<(), String>,
+) -> Result<Unpacked, Error> {
+    let Destination { into, places, .. } = destination;
+    let refused = |why: String| Error::Refused {
+        name: format!(
+            "cannot restore backup \"{}\" into \"{}\"",
+            backup.id,
+            into.display()
+        ),
+        why,
+    };
+    let unplaced = backup
+        .tablespaces
+        .iter()
+        .find(|space| places.iter().all(|place| place.oid != space.oid));
+    if let Some(space) = unplaced {
+        return Err(refused(format!(
+            "no location specified for tablespace {}",
+            space.oid
+        )));
+    }
+    let chain = chain_of(repository, backup).await?;
+    // A restore that was killed at its very start leaves only its marker, possibly empty.
+    let mut entries = fs::read_dir(into).map_err(Error::file("read", into))?;
+    let is_empty = entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == over::MARK));
+    let lock = if is_empty {
+        tablespaces::check(into, places).and_then(|()| over::begin(into, backup.system_id))
+    } else if destination.delta || over::is_interrupted(into) {
+        over::prepare(into, backup.system_id, places)
+    } else {
+        Err("directory is not empty".to_owned())
+    };
+    let _lock = lock.map_err(refused)?;
+    destination.delta = !is_empty;
+    os_account::set_permissions(into, Permissions::from_mode(0o700))
+        .map_err(Error::file("set permissions of", into))?;
+    let links = Links::make(into, places).map_err(refused)?;
+
+    let mut restored = None;
+    if chain.iter().all(|entry| entry.blocks.is_some()) {
+        match blocks::restore(repository, &chain, &destination, &mut progress).await {
+            // Tar archives can be restored without their indexes.
+            Err(Error::Missing { key, .. } | Error::Damaged { key, .. })
+                if !key.contains("/parts/") && !chain.iter().any(Catalogue::is_packed) =>
+            {
+                destination.delta = true;
+            }
+            result => restored = Some(result?),
+        }
+    }
+    let done = match restored {
+        Some(done) => done,
+        None => extract_archives(repository, &chain, &destination, links, progress).await?,
+    };
+    ready(into).map_err(refused)?;
+    // It may wait long for the disk.
+    let (whole, places) = (into.to_owned(), places.to_vec());
+    let finished = tokio::task::spawn_blocking(move || over::finish(&whole, &places)).await;
+    finished
+        .unwrap_or_else(|error| Err(error.to_string()))
+        .map_err(refused)?;
+    Ok(done)
+}
+
+/// [`restore`] without `delta` and `seed`.
+///
+/// # Errors
+/// As [`restore`].
 pub async fn restore_into(
     repository: &Repository,
     backup: &Catalogue,
@@ -45,76 +129,59 @@ pub async fn restore_into(
     progress: impl FnMut(u64),
     ready: impl FnOnce(&Path) -> Result<(), String>,
 ) -> Result<Unpacked, Error> {
-    let occupied = fs::read_dir(into)
-        .map_err(Error::file("read", into))?
-        .next()
-        .is_some();
-    if occupied {
-        return Err(Error::Refused {
-            name: into.display().to_string(),
-            why: "cannot restore into a directory that is not empty".to_owned(),
-        });
-    }
-    let refused = |why: String| Error::Refused {
-        name: format!("cannot restore backup \"{}\"", backup.id),
-        why,
-    };
-    let unplaced = backup
-        .tablespaces
-        .iter()
-        .find(|space| places.iter().all(|place| place.oid != space.oid));
-    if let Some(space) = unplaced {
-        let why = format!("no location specified for tablespace {}", space.oid);
-        return Err(refused(why));
-    }
-    tablespaces::check(into, places).map_err(refused)?;
-    os_account::set_permissions(into, Permissions::from_mode(0o700))
-        .map_err(Error::file("set permissions of", into))?;
-    restore_chain(repository, backup, into, places, false, progress, ready).await
+    let (delta, seed) = (false, None);
+    restore(
+        repository,
+        backup,
+        Destination {
+            into,
+            places,
+            delta,
+            seed,
+        },
+        progress,
+        ready,
+    )
+    .await
 }
 
-/// The same over a data directory of the same database, whose files are kept where they are what they shall be: each is
-/// compared, and whatever the backup does not have is removed.
+/// [`restore`] with `delta`.
 ///
 /// # Errors
-/// As [`restore_into`]; `into` is another database's, a server uses it, it holds links, or the backup has tablespaces.
+/// As [`restore`].
 pub async fn restore_over(
     repository: &Repository,
     backup: &Catalogue,
     into: &Path,
+    places: &[Placed],
     progress: impl FnMut(u64),
     ready: impl FnOnce(&Path) -> Result<(), String>,
 ) -> Result<Unpacked, Error> {
-    let refused = |why: String| Error::Refused {
-        name: into.display().to_string(),
-        why,
-    };
-    if !backup.tablespaces.is_empty() {
-        return Err(refused(format!(
-            "backup \"{}\" has tablespaces outside the data directory, which delta restore does not \
-             support; restore into an empty directory",
-            backup.id
-        )));
-    }
-    over::prepare(into, backup.system_id).map_err(refused)?;
-    restore_chain(repository, backup, into, &[], true, progress, ready).await
+    let (delta, seed) = (true, None);
+    restore(
+        repository,
+        backup,
+        Destination {
+            into,
+            places,
+            delta,
+            seed,
+        },
+        progress,
+        ready,
+    )
+    .await
 }
 
-async fn restore_chain(
+/// Extracts the tar archives of `chain` in order, without using block indexes.
+async fn extract_archives(
     repository: &Repository,
-    backup: &Catalogue,
-    into: &Path,
-    places: &[Placed],
-    is_over: bool,
+    chain: &[Catalogue],
+    destination: &Destination<'_>,
+    mut links: Links,
     mut progress: impl FnMut(u64),
-    ready: impl FnOnce(&Path) -> Result<(), String>,
 ) -> Result<Unpacked, Error> {
-    let chain = chain_of(repository, backup).await?;
-    let failed = |why: String| Error::Refused {
-        name: into.display().to_string(),
-        why,
-    };
-    let mut links = Links::make(into, places).map_err(failed)?;
+    let (into, places, is_over) = (destination.into, destination.places, destination.delta);
     let mut done = Unpacked::default();
     let mut before: Option<&Catalogue> = None;
     for (index, entry) in chain.iter().enumerate() {
@@ -158,13 +225,6 @@ async fn restore_chain(
         done.kept += unpacker.done.kept;
         before = Some(entry);
     }
-    ready(into).map_err(failed)?;
-    // It may wait long for the disk.
-    let (whole, places) = (into.to_owned(), places.to_vec());
-    let finished = tokio::task::spawn_blocking(move || over::finish(&whole, &places)).await;
-    finished
-        .unwrap_or_else(|error| Err(error.to_string()))
-        .map_err(failed)?;
     Ok(done)
 }
 

@@ -2,6 +2,7 @@
 
 use super::model::{Cluster, ClusterMember, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security};
 use super::reader::{Reader, scalar};
+use super::server;
 use super::{HostPort, contradictions, nearest};
 use ::config::{Value, ValueKind};
 use agent_core::cluster::{AssignError, OtherSite, SETTING_KEYS, Settings, SettingsError, normalize_tag};
@@ -56,6 +57,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
         peer: peer?,
         http: http?,
         http_tls,
+        patroni_compatible: reader.truth("http.patroni_compatible"),
         security,
         postgres: match postgres {
             None => None,
@@ -127,6 +129,7 @@ fn cluster(reader: &mut Reader) -> Option<Cluster> {
         members,
         refuses_clients: reader.truth("cluster.refuses_clients"),
         awaits_data: reader.truth("cluster.awaits_data"),
+        join_only: reader.truth("cluster.join_only"),
         forward_port_offsets: forward_port_offsets(reader),
         follows: follows(reader),
     })
@@ -343,7 +346,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
             format!("path is too long for a Unix-domain socket (maximum {most} bytes)"),
         );
     }
-    let names = names(reader);
+    let names = server::names(reader);
     let os_user = reader.text("postgres.os_user");
     if os_user.as_deref().is_some_and(str::is_empty) {
         reader.not_allowed("postgres.os_user");
@@ -366,6 +369,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     let tablespace_map = tablespace_map(reader);
     let wal_dir = path(reader, "postgres.wal_dir", false);
     let environment_file = path(reader, "postgres.environment_file", false);
+    let (initdb_options, log_max_bytes) = (server::initdb_options(reader), server::log_max_bytes(reader));
     Some(Postgres {
         data_dir: data_dir?,
         bin_dir,
@@ -381,23 +385,9 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
         tablespace_map,
         wal_dir,
         environment_file,
+        initdb_options,
+        log_max_bytes,
     })
-}
-
-/// Names of hosts, and addresses.
-fn names(reader: &mut Reader) -> Vec<String> {
-    let mut names = Vec::new();
-    for value in reader.list("postgres.names") {
-        let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '*');
-        match value.clone().into_string() {
-            Ok(name) if !name.is_empty() && name.chars().all(fits) => names.push(name),
-            _ => reader.problem(
-                "postgres.names",
-                format!("invalid host name or address \"{value}\""),
-            ),
-        }
-    }
-    names
 }
 
 fn tablespace_map(reader: &mut Reader) -> BTreeMap<PathBuf, PathBuf> {

@@ -85,6 +85,7 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
             "cluster.awaits_data",
             toml::Value::Boolean(config.cluster.awaits_data),
         ),
+        ("cluster.join_only", config.cluster.join_only.into()),
         (
             "cluster.forward_port_offsets",
             config
@@ -121,6 +122,7 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
         ("peer.advertise", text(&config.peer.advertise.to_string())),
         ("http.listen", text(&config.http.listen.to_string())),
         ("http.advertise", text(&config.http.advertise.to_string())),
+        ("http.patroni_compatible", config.patroni_compatible.into()),
     ];
     if let Some([certificate, key]) = &config.http_tls {
         values.extend([("http.certificate", path(certificate)), ("http.key", path(key))]);
@@ -175,6 +177,11 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
             toml::Value::Array(postgres.hba.iter().map(|line| text(line)).collect()),
         ));
         values.push(("postgres.parameters", table(&postgres.parameters)));
+        values.push(("postgres.initdb_options", postgres.initdb_options.clone().into()));
+        values.push((
+            "postgres.log_max_bytes",
+            postgres.log_max_bytes.cast_signed().into(),
+        ));
         if let Some(file) = &postgres.environment_file {
             values.push(("postgres.environment_file", path(file)));
         }
@@ -194,6 +201,10 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
     values.push(("fencing.watchdog_device", path(&config.fencing.watchdog_device)));
     let timeout = i64::try_from(config.fencing.watchdog_timeout_s).unwrap_or(i64::MAX);
     values.push(("fencing.watchdog_timeout_s", toml::Value::Integer(timeout)));
+    values.push((
+        "fencing.suspend_s",
+        toml::Value::Integer(config.fencing.suspend.as_secs().cast_signed()),
+    ));
     values.push(("fencing.devices", fencing::shown(&config.fencing.devices)));
     values.push(("archive.repositories", archive::shown(&config.repositories)));
     values.extend(

@@ -42,6 +42,17 @@ pub(super) fn fencing(reader: &mut Reader) -> Fencing {
             1
         }
     };
+    let suspend_s = match reader
+        .scalar("fencing.suspend_s")
+        .map(|text| Unit::Seconds.parse(&text))
+    {
+        None => 10,
+        Some(Ok(seconds)) if seconds <= 60 => seconds,
+        Some(_) => {
+            reader.not_allowed("fencing.suspend_s");
+            0
+        }
+    };
     let entries = reader.list(DEVICES);
     let mut devices = Vec::new();
     for (index, entry) in entries.iter().enumerate() {
@@ -55,6 +66,7 @@ pub(super) fn fencing(reader: &mut Reader) -> Fencing {
         watchdog,
         watchdog_device,
         watchdog_timeout_s,
+        suspend: Duration::from_secs(suspend_s),
         devices,
     }
 }

@@ -66,6 +66,12 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
          bootstrap.",
     ),
     (
+        "cluster.join_only",
+        "true or false",
+        "false",
+        "Never bootstrap a new cluster, even with an empty state directory. `pgctl init` and `pgctl join` set it.",
+    ),
+    (
         "cluster.forward_port_offsets",
         "a list of numbers",
         "[]",
@@ -110,6 +116,12 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
         "host:port",
         "the host of peer.advertise, the port of http.listen",
         "Address at which other hosts reach the HTTP listener.",
+    ),
+    (
+        "http.patroni_compatible",
+        "true or false",
+        "false",
+        "Return `/history` and `/config` in Patroni's format, and add Patroni's series to `/metrics`.",
     ),
     (
         "http.certificate",
@@ -232,6 +244,19 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
          depends on. `pgctl list` and `pgctl explain` report values that do not take effect, and why.",
     ),
     (
+        "postgres.initdb_options",
+        "a list of long options, such as \"--locale=en_US.UTF-8\"",
+        "none: UTF8, the locale C.UTF-8, and data checksums",
+        "Further options for `initdb`, if this node bootstraps the cluster.",
+    ),
+    (
+        "postgres.log_max_bytes",
+        "a size of at least 1MB",
+        "1GB",
+        "Size of the server's log directory above which the oldest logs are deleted. It does not apply to \
+         your own `log_directory`.",
+    ),
+    (
         "postgres.environment_file",
         "an absolute path",
         "none",
@@ -283,6 +308,13 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
         "1",
         "Time without a keepalive after which the watchdog resets the host. `--check-config` reports \
          whether the lease timing allows this timeout.",
+    ),
+    (
+        "fencing.suspend_s",
+        "a duration of 0 to 60 whole seconds (default unit: s)",
+        "10",
+        "How long an expired lease suspends the primary before it is killed. If the lease is renewed meanwhile, the \
+         server resumes with its sessions. 0 kills it at once.",
     ),
     (
         "fencing.devices",

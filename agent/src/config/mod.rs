@@ -19,6 +19,7 @@ mod problem;
 mod reader;
 mod reference;
 mod secrets;
+mod server;
 pub mod successor;
 
 #[cfg(test)]

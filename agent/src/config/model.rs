@@ -23,6 +23,8 @@ pub struct NodeConfig {
     pub http: Listener,
     /// The certificate of that port, and its key.
     pub http_tls: Option<[PathBuf; 2]>,
+    /// The HTTP responses have Patroni's format where the two differ.
+    pub patroni_compatible: bool,
     /// `[security]`
     pub security: Security,
     /// `[postgres]`; `None` on a witness.
@@ -69,6 +71,8 @@ pub struct Cluster {
     pub refuses_clients: bool,
     /// It is founded without a database, which is brought to one of its nodes.
     pub awaits_data: bool,
+    /// This node never bootstraps a cluster.
+    pub join_only: bool,
     /// The distances to the ports of the clusters that this one has replaced, the most recent one first.
     pub forward_port_offsets: Vec<u16>,
     /// It is founded as a copy of another cluster, which it follows.
@@ -135,6 +139,10 @@ pub struct Postgres {
     pub wal_dir: Option<PathBuf>,
     /// A file of environment variables for `archive_command` and `restore_command`.
     pub environment_file: Option<PathBuf>,
+    /// Further options for `initdb`.
+    pub initdb_options: Vec<String>,
+    /// The size limit of the server's log directory.
+    pub log_max_bytes: u64,
     /// Where this node has a tablespace that other nodes have elsewhere. Absolute, without a slash at the end.
     pub tablespace_map: BTreeMap<PathBuf, PathBuf>,
 }
@@ -150,6 +158,8 @@ pub struct Fencing {
     pub watchdog_device: PathBuf,
     /// The timeout that is asked of the device, 1 to 60 seconds.
     pub watchdog_timeout_s: u64,
+    /// How long an expired lease freezes the server before it is killed.
+    pub suspend: std::time::Duration,
     /// In the order in which they are tried; several for one node are alternatives.
     pub devices: Vec<FenceDevice>,
 }

@@ -14,8 +14,11 @@ use agent_core::reason::Reason;
 use agent_core::view::FenceReceipt;
 use agent_ports::wall_time::stamp as wall;
 use agent_ports::{Consensus, ProposeError};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use proto::supervision::{BoundRequest, ReleaseRequest, release_reply};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -146,6 +149,7 @@ impl Coordinator {
         }
         let view = self.node.reports.view();
         desk.memory.hear(state, &view);
+        desk.memory.track_contact(self.node.id(), state, &view, now);
         let receipt = view
             .reports
             .values()
@@ -241,27 +245,41 @@ impl Coordinator {
             .all()
             .into_iter()
             .filter(|node| *node != self.node.id());
-        let questions = others.map(|node| self.bound_of(state, node, next, receipt));
-        futures::future::join_all(questions).await;
+        let mut questions: FuturesUnordered<_> = others
+            .map(|node| self.bound_of(state, node, next, receipt))
+            .collect();
+        // A dead voter never answers, so stop at a majority that is free.
+        let mut free: BTreeSet<NodeId> = own.is_zero().then(|| self.node.id()).into_iter().collect();
+        while !state.voters.majority(&free)
+            && let Some(answer) = questions.next().await
+        {
+            free.extend(answer);
+        }
         // Their words are looked at without a pause.
         self.node.reports.announce();
     }
 
-    async fn bound_of(&self, state: &ClusterState, node: NodeId, next: Epoch, receipt: Option<FenceReceipt>) {
-        let Some(mut client) = self.peers.client(state, node) else {
-            return;
-        };
+    /// Returns `node` if it is no longer bound.
+    async fn bound_of(
+        &self,
+        state: &ClusterState,
+        node: NodeId,
+        next: Epoch,
+        receipt: Option<FenceReceipt>,
+    ) -> Option<NodeId> {
+        let mut client = self.peers.client(state, node)?;
         let request = BoundRequest {
             envelope: Some(envelope(state, self.node.id(), node)),
             next_epoch: next.0,
             receipt: encode(receipt),
         };
-        match within(BOUND, client.bound(request)).await {
-            Ok(reply) => self.note_bound(node, next, Duration::from_nanos(reply.bound_ns)),
-            Err(error) => {
-                tracing::debug!(%node, error, "could not query the remaining time of the voter's promise")
-            }
-        }
+        let reply = within(BOUND, client.bound(request)).await;
+        let reply = reply.inspect_err(|error| {
+            tracing::debug!(%node, error, "could not query the remaining time of the voter's promise");
+        });
+        let bound = Duration::from_nanos(reply.ok()?.bound_ns);
+        self.note_bound(node, next, bound);
+        bound.is_zero().then_some(node)
     }
 
     fn note_bound(&self, node: NodeId, next: Epoch, bound: Duration) {

@@ -97,7 +97,7 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     let id = backup.clone();
     let restored = server
         .instance
-        .take_restored(|into, place| async move { restores.restore(system_id, id, into, place).await })
+        .take_restored(|place| async move { restores.restore(system_id, id, place).await })
         .await;
     if let Err(error) = restored {
         let mut desk = node.desk();

@@ -7,9 +7,7 @@ use super::perform::{errand, restore_agent_lines};
 use super::retry_log::warn_if;
 use crate::neighbours::Moment;
 use agent_core::cluster::ClusterState;
-use agent_core::decide::node::{
-    Conf, LOOK_FOR_A_BACKUP, LeaseView, NodeAction, NodeView, decide, decide_at_work,
-};
+use agent_core::decide::node::{Conf, LOOK_FOR_A_BACKUP, NodeAction, NodeView, decide, decide_at_work};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::MonoTime;
 use agent_core::view::{FenceReceipt, PgObservation, Server, Upstream};
@@ -325,12 +323,7 @@ fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Optio
         state: Cow::Borrowed(state),
         now,
         pledge: lease.pledge,
-        lease: LeaseView {
-            epoch: lease.epoch,
-            valid: lease.valid(),
-            fenced: lease.fenced,
-            unguarded: node.lease.guard_trouble(),
-        },
+        lease: lease.view(node.lease.guard_trouble()),
         pg,
         conf,
         holder,
@@ -381,7 +374,7 @@ fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
             for id in members.into_iter().filter(|id| !streams(*id)) {
                 desk.memory.absent_since.entry(id).or_insert(now);
             }
-            let held = lease.valid() && lease.epoch == state.epoch;
+            let held = (lease.valid() || lease.suspended) && lease.epoch == state.epoch;
             let since = desk.memory.adopting_since.get_or_insert(now);
             let since = *since;
             desk.memory.adopting_since = (!held).then_some(since);

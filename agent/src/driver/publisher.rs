@@ -13,7 +13,17 @@ const TOGETHER: Duration = Duration::from_millis(5);
 
 /// The snapshot as of now.
 #[must_use]
-pub fn snapshot(node: &Node, name: &str, last_known: LastKnown) -> HealthSnapshot {
+pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSnapshot {
+    let postmaster = node
+        .observed
+        .borrow()
+        .as_ref()
+        .and_then(|(_, pg)| pg.postmaster_pid);
+    let is_known = previous
+        .probe
+        .as_ref()
+        .is_some_and(|probe| probe.pg.postmaster_pid == postmaster);
+    let known_start = previous.server_started.filter(|_| is_known);
     let state = node.consensus.state();
     let lease = node.lease.status();
     let held = lease.deadline.filter(|_| state.holder == Some(node.id()));
@@ -30,7 +40,10 @@ pub fn snapshot(node: &Node, name: &str, last_known: LastKnown) -> HealthSnapsho
             at: *at,
             pg: pg.clone(),
         }),
-        last_known,
+        last_known: LastKnown::after(previous),
+        patroni_compatible: previous.patroni_compatible,
+        taken: agent_ports::wall_time::stamp(),
+        server_started: known_start.or_else(|| agent_postgres::process_start_time(postmaster?)),
         lease: held.map(|deadline| HeldLease {
             epoch: lease.epoch,
             deadline,
@@ -57,8 +70,8 @@ pub async fn run(
     let mut lease = node.lease.watch();
     let mut observed = node.observed.subscribe();
     loop {
-        let last_known = LastKnown::after(&out.borrow());
-        out.send_replace(Arc::new(snapshot(&node, &name, last_known)));
+        let previous = Arc::clone(&out.borrow());
+        out.send_replace(Arc::new(snapshot(&node, &name, &previous)));
         tokio::select! {
             () = tokio::time::sleep(EVERY) => {}
             _ = state.changed() => {}

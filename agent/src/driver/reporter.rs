@@ -69,6 +69,7 @@ pub fn report(node: &Node) -> NodeReport {
         archive: node.archive.get().map(|archive| archive.borrow().clone()),
         level: FEATURE_LEVEL,
         open_port: Some(node.connector.trust.lets_strangers_in()),
+        silences_ms: node.lease.longest_silences_ms(),
         progress: Some(progress),
         work: node.meters.report(),
     }
@@ -104,6 +105,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let peers = Peers::new(&node.connector);
     let mut state = node.consensus.watch();
     loop {
+        let next = tokio::time::Instant::now() + AT_MOST_EVERY;
         if let Err(error) = send(&node, &peers).await {
             tracing::debug!(error, "could not send the node report to the coordinator");
         }
@@ -113,7 +115,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             _ = state.changed() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        tokio::time::sleep(AT_MOST_EVERY).await;
+        tokio::time::sleep_until(next).await;
     }
 }
 

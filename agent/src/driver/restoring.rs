@@ -242,9 +242,7 @@ async fn try_restore(
         let backup = planned.backup.clone();
         server
             .instance
-            .take_restored(
-                |into, place| async move { restores.restore(system_id, backup, into, place).await },
-            )
+            .take_restored(|place| async move { restores.restore(system_id, backup, place).await })
             .await?;
     }
     mark.data.ready = true;

@@ -7,7 +7,7 @@
 use super::node::{Node, ServerSide};
 use super::node_loop::REPORT_FRESH;
 use crate::probing::Probing;
-use agent_core::decide::node::{LeaseView, NodeAction, NodeMemory, NodeView, give_way};
+use agent_core::decide::node::{NodeAction, NodeMemory, NodeView, give_way};
 use agent_core::vitals::Vitals;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -89,12 +89,7 @@ fn view<'a>(
         state: Cow::Borrowed(state),
         now,
         pledge: lease.pledge,
-        lease: LeaseView {
-            epoch: lease.epoch,
-            valid: lease.valid(),
-            fenced: lease.fenced,
-            unguarded: None,
-        },
+        lease: lease.view(None),
         // This and the guard bear only on what is promoted next, which is not for this thread to decide.
         watchdog: None,
         backup: None,

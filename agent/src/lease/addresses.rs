@@ -8,9 +8,11 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::ClockReading;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
+/// The peers, and the renewal interval.
 #[derive(Debug, Default)]
-pub(super) struct Addresses(BTreeMap<NodeId, Peer>);
+pub(super) struct Addresses(BTreeMap<NodeId, Peer>, Duration);
 
 #[derive(Debug, Default)]
 struct Peer {
@@ -23,6 +25,7 @@ struct Peer {
     answered: Stamp,
     /// When its newest datagram came.
     heard: Option<ClockReading>,
+    longest_silence: Option<Duration>,
 }
 
 /// The epoch, the incarnation of the holder's agent, and the round: each renewal has a higher one than those before.
@@ -54,9 +57,16 @@ impl Addresses {
         let newest = match datagram.kind {
             Kind::Renew { .. } => &mut peer.asked,
             Kind::Granted | Kind::Pledged { .. } | Kind::TooLong => &mut peer.answered,
+            Kind::Restarting { .. } => return false,
         };
         let news = stamp > *newest;
         if news {
+            // One holder's agent sends a renewal in every interval.
+            if let Some(before) = peer.heard.filter(|_| (newest.0, newest.1) == (stamp.0, stamp.1)) {
+                peer.longest_silence = peer
+                    .longest_silence
+                    .max(Some(now.since_longest(before.plus(self.1))));
+            }
             *newest = stamp;
             peer.came_from = Some(from);
             peer.heard = Some(now);
@@ -72,6 +82,20 @@ impl Addresses {
         looked_up.chain(learned)
     }
 
+    /// Datagrams that are further apart than `interval` count as a silence. After a change, either interval may apply.
+    pub(super) fn expect_every(&mut self, interval: Duration) {
+        if std::mem::replace(&mut self.1, interval) != interval {
+            self.0.values_mut().for_each(|peer| peer.heard = None);
+        }
+    }
+
+    pub(super) fn longest_silences_ms(&self) -> Vec<(NodeId, u64)> {
+        let silences = self.0.iter();
+        silences
+            .filter_map(|(node, peer)| Some((*node, peer.longest_silence?.as_millis().try_into().ok()?)))
+            .collect()
+    }
+
     /// The members' names, and when each was heard of last.
     pub(super) fn names(&self) -> impl Iterator<Item = (NodeId, &str, Option<ClockReading>)> {
         self.0
@@ -83,7 +107,6 @@ impl Addresses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     const PEER: NodeId = NodeId(2);
 
@@ -116,6 +139,28 @@ mod tests {
     const RENEW: Kind = Kind::Renew {
         promise: Duration::from_secs(1),
     };
+
+    #[test]
+    fn a_silence_is_the_delay_beyond_the_interval_within_one_epoch() {
+        let mut book = book(&[]);
+        book.expect_every(Duration::from_millis(100));
+        let mut hear = |epoch, round, ms| {
+            let datagram = Datagram {
+                epoch: Epoch(epoch),
+                ..datagram(round, RENEW)
+            };
+            book.heard(
+                &datagram,
+                at("10.0.0.1:7"),
+                ClockReading::default().plus(Duration::from_millis(ms)),
+            );
+            book.longest_silences_ms()
+        };
+        assert_eq!(hear(3, 1, 0), []);
+        assert_eq!(hear(3, 2, 90), [(PEER, 0)]);
+        assert_eq!(hear(3, 3, 440), [(PEER, 250)]);
+        assert_eq!(hear(5, 1, 9_000), [(PEER, 250)]);
+    }
 
     #[test]
     fn what_is_learned_stands_beside_what_was_looked_up() {

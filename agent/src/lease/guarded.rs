@@ -28,6 +28,18 @@ struct Book {
     /// When it last said anything.
     heard: Option<ClockReading>,
     confirmed: Option<ClockReading>,
+    /// The last request to this guard: until when to defer the kill, or not to defer it.
+    asked_to_defer: Option<Option<ClockReading>>,
+    deferral: Deferral,
+}
+
+/// What the guard has said about deferring the kill.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Deferral {
+    #[default]
+    None,
+    Promised,
+    Frozen,
 }
 
 impl Guarded {
@@ -54,9 +66,15 @@ impl Guarded {
         self.book.confirmed.map(|confirmed| confirmed.earlier(deadline))
     }
 
-    /// Whether a deadline that the guard has confirmed has passed: it ends the server, or has done so.
-    pub fn ran_out(&self, now: ClockReading) -> bool {
-        self.book.confirmed.is_some_and(|until| now.any_reached(until))
+    /// Whether a deadline that the guard has confirmed has passed, and the server must be killed. A guard that has
+    /// promised to freeze it instead has `freeze_within` to confirm that.
+    pub fn ran_out(&self, now: ClockReading, freeze_within: Duration) -> bool {
+        self.book.ran_out(now, freeze_within)
+    }
+
+    /// Whether the guard freezes the server at the deadline.
+    pub fn defers(&self) -> bool {
+        self.book.deferral != Deferral::None
     }
 
     /// Reads what the guard has said, tells it how long the lease lasts by now, and has it replaced if it has not
@@ -64,6 +82,7 @@ impl Guarded {
     pub fn tend(
         &mut self,
         held: Option<(Epoch, ClockReading)>,
+        kill_at: Option<ClockReading>,
         patience: Duration,
         now: ClockReading,
     ) -> Option<Epoch> {
@@ -87,7 +106,10 @@ impl Guarded {
             }
         };
         let lost = lost.or_else(|| {
-            let frame = self.book.tell(held, now)?;
+            let frame = self
+                .book
+                .defer(held, kill_at, now)
+                .or_else(|| self.book.tell(held, now))?;
             guard::send(&line, frame)
                 .err()
                 .map(|_| "could not send to the guard process")
@@ -95,6 +117,7 @@ impl Guarded {
         if let Some(why) = lost {
             self.guard.lost(&line, why);
             self.line = None;
+            self.book.deferral = Deferral::None;
         }
         ended
     }
@@ -123,11 +146,51 @@ impl Book {
         self.told = None;
         self.unanswered = None;
         self.heard = None;
+        self.asked_to_defer = None;
+        self.deferral = Deferral::None;
     }
 
     fn disarm(&mut self) {
         self.told = None;
         self.confirmed = None;
+        self.asked_to_defer = None;
+        self.deferral = Deferral::None;
+    }
+
+    fn ran_out(&self, now: ClockReading, freeze_within: Duration) -> bool {
+        self.confirmed.is_some_and(|until| match self.deferral {
+            Deferral::None => now.any_reached(until),
+            Deferral::Promised => now.any_reached(until.plus(freeze_within)),
+            Deferral::Frozen => false,
+        })
+    }
+
+    /// The frame that requests, checks or cancels a deferral. A new deadline is sent first.
+    fn defer(
+        &mut self,
+        held: Option<(Epoch, ClockReading)>,
+        kill_at: Option<ClockReading>,
+        now: ClockReading,
+    ) -> Option<Frame> {
+        let (epoch, _) = self.told.filter(|told| held.is_none_or(|held| held == *told))?;
+        let has_expired = self.confirmed.is_some_and(|until| now.any_reached(until));
+        let awaits_freeze = has_expired && self.deferral == Deferral::Promised && self.unanswered.is_none();
+        // After the end of the lease, the agent kills the server itself. An earlier agent may have left a deferral.
+        let is_cancelable = self.confirmed.is_some() && !has_expired && held.is_some();
+        if kill_at.is_none() && !is_cancelable {
+            return None;
+        }
+        if self.asked_to_defer.replace(kill_at) == Some(kill_at) && !awaits_freeze {
+            return None;
+        }
+        if kill_at.is_none() {
+            self.deferral = Deferral::None;
+        }
+        self.unanswered.get_or_insert(now);
+        Some(Frame::Defer {
+            epoch,
+            kill_at: kill_at.unwrap_or_default(),
+        })
     }
 
     fn hear(&mut self, frame: Frame, now: ClockReading) -> Option<Epoch> {
@@ -135,7 +198,18 @@ impl Book {
         self.unanswered = None;
         match frame {
             Frame::Armed { epoch, until } if self.told.is_some_and(|(told, _)| told == epoch) => {
-                self.confirmed = Some(until);
+                // The guard thaws the server when it accepts a deadline in the future.
+                if self.confirmed.replace(until) != Some(until) && self.deferral == Deferral::Frozen {
+                    self.deferral = Deferral::Promised;
+                }
+                None
+            }
+            Frame::Deferred { is_frozen, .. } if self.asked_to_defer.flatten().is_some() => {
+                self.deferral = if is_frozen {
+                    Deferral::Frozen
+                } else {
+                    Deferral::Promised
+                };
                 None
             }
             Frame::Idle { fenced } => self.told.map(|(told, _)| told).filter(|told| *told <= fenced),
@@ -225,6 +299,28 @@ mod tests {
         assert!(book.silent(patience, at(30)));
         book.hear(armed(100), at(31));
         assert!(!book.silent(patience, at(60)));
+    }
+
+    #[test]
+    fn the_agent_kills_unless_the_guard_confirms_the_freeze_in_time() {
+        let (mut book, within, kill_at) = (Book::default(), Duration::from_millis(10), Some(at(900)));
+        let deferred = |is_frozen| Frame::Deferred {
+            epoch: EPOCH,
+            is_frozen,
+        };
+        book.tell(Some((EPOCH, at(100))), at(0));
+        book.hear(armed(100), at(1));
+        assert!(book.defer(None, kill_at, at(50)).is_some());
+        book.hear(armed(100), at(51));
+        assert!(book.ran_out(at(100), within), "an older guard promises nothing");
+        book.hear(deferred(false), at(52));
+        assert_eq!(book.defer(None, kill_at, at(99)), None);
+        assert!(book.defer(None, kill_at, at(100)).is_some());
+        assert!(!book.ran_out(at(109), within) && book.ran_out(at(110), within));
+        book.hear(deferred(true), at(105));
+        assert!(!book.ran_out(at(800), within));
+        book.new_guard();
+        assert!(book.ran_out(at(800), within));
     }
 
     #[test]

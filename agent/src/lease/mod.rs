@@ -10,6 +10,7 @@ mod guarded;
 mod pledge;
 mod shared;
 mod sides;
+mod suspension;
 mod thread;
 mod wire;
 

@@ -5,8 +5,10 @@ use super::clock;
 use super::guarded::Guarded;
 use super::pledge::{Pledge, PledgeError, PledgeFile};
 use super::sides::Sides;
+use super::suspension::keep_until;
 use super::wire::Key;
-use agent_core::cluster::{ClusterState, LeaseVoters};
+use agent_core::cluster::{ClusterState, LeaseVoters, StonithMode};
+use agent_core::decide::node::LeaseView;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::lease::{Holder, Support, Voter};
 use agent_core::time::ClockReading;
@@ -40,6 +42,12 @@ pub struct LeaseStatus {
     pub timing: Timing,
     /// The membership whose voters support all that this node may go by; see [`agent_core::lease::Support`].
     pub voters: u64,
+    /// The lease has expired and the server is frozen, but the lease can resume.
+    pub suspended: bool,
+    /// It is suspended, or was a moment ago.
+    pub just_resumed: bool,
+    /// Until when the guard has agreed to freeze the server instead of killing it.
+    pub kill_at: Option<ClockReading>,
 }
 
 impl LeaseStatus {
@@ -48,6 +56,19 @@ impl LeaseStatus {
     pub fn valid(&self) -> bool {
         self.deadline
             .is_some_and(|deadline| !clock::read().any_reached(deadline))
+    }
+
+    /// The lease as a decision sees it.
+    #[must_use]
+    pub fn view(&self, unguarded: Option<String>) -> LeaseView {
+        LeaseView {
+            epoch: self.epoch,
+            valid: self.valid(),
+            fenced: self.fenced,
+            unguarded,
+            suspended: self.suspended,
+            just_resumed: self.just_resumed,
+        }
     }
 
     /// Whether `next` says nothing new but that the lease was renewed.
@@ -123,7 +144,7 @@ pub(super) struct Shared {
     pub(super) socket: UdpSocket,
     pub(super) status: watch::Sender<LeaseStatus>,
     pub(super) fencer: Option<Fencer>,
-    kernel: Option<KernelLease>,
+    pub(super) kernel: Option<KernelLease>,
     names: Names,
     /// How often the lease's thread has come round.
     pub(super) turns: AtomicU64,
@@ -150,6 +171,11 @@ impl Shared {
         {
             let wanted = status.deadline.map_or(Wanted::Closed, Wanted::OpenUntil);
             kernel.want(status.epoch, wanted);
+        }
+        if let Some(kernel) = self.kernel.as_ref().filter(|_| {
+            before.kill_at != status.kill_at || (before.deadline.is_none() && status.deadline.is_some())
+        }) {
+            kernel.keep_connections(status.kill_at.map(keep_until).unwrap_or_default());
         }
     }
 }
@@ -230,10 +256,13 @@ impl Lease {
             sides.peers.found(node, name, found);
         }
         sides.voters = state.voters.clone();
+        // Older voters take a probe for a sign of new commits. STONITH would power off a node that gives no receipt.
+        sides.may_suspend = state.level >= 3 && state.settings.stonith == StonithMode::None;
         if sides.voter.promise_limit() >= state.settings.timing.promise() {
             sides.timing = state.settings.timing;
         }
-        let lease = sides.timing.lease();
+        let (lease, interval) = (sides.timing.lease(), sides.timing.renew());
+        sides.peers.expect_every(interval);
         let held = sides.holder.as_ref().map(Holder::epoch);
         match (state.holder == Some(me), held) {
             (true, Some(epoch)) if epoch == state.epoch => {
@@ -318,6 +347,12 @@ impl Lease {
         Ok(())
     }
 
+    /// The longest delay of a lease datagram from each node since this agent started.
+    #[must_use]
+    pub fn longest_silences_ms(&self) -> Vec<(NodeId, u64)> {
+        self.shared.lock().peers.longest_silences_ms()
+    }
+
     /// What the coordinator is told of this node's voter.
     #[must_use]
     pub fn voter_report(&self, next: Epoch) -> VoterReport {
@@ -385,7 +420,7 @@ impl Lease {
         self.wake();
     }
 
-    fn wake(&self) {
+    pub(super) fn wake(&self) {
         // A datagram to ourselves ends the thread's wait; if it is lost, the wait ends by itself soon after.
         if let Ok(address) = self.shared.socket.local_addr() {
             let _ = self.shared.socket.send_to(&[], address);
@@ -417,6 +452,10 @@ impl Lease {
             timing: Timing::default(),
             next_renewal: now,
             guarded: fences.guard.map(Guarded::new),
+            suspension: Duration::ZERO,
+            may_suspend: false,
+            restart_by: None,
+            last_suspended: None,
         };
         let status = watch::channel(sides.status()).0;
         let shared = Shared {

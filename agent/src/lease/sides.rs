@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// How often a holder asks until a first majority has answered.
 const FIRST_RENEWALS: Duration = Duration::from_millis(50);
+/// How long the probes of a resumed server may still be late.
+const RECOVERY: Duration = Duration::from_secs(3);
 
 /// What the lease's thread and the rest of the agent share under one lock; nothing here waits for anything.
 pub(super) struct Sides {
@@ -36,6 +38,14 @@ pub(super) struct Sides {
     pub(super) next_renewal: ClockReading,
     /// The process that ends the server if this one does not; `None` on a witness.
     pub(super) guarded: Option<Guarded>,
+    /// How long a server may stay frozen after its lease has expired. Zero kills it at once.
+    pub(super) suspension: Duration,
+    /// The cluster's feature level and settings allow that.
+    pub(super) may_suspend: bool,
+    /// Until when the voters and the guard are asked to wait for this agent's restart.
+    pub(super) restart_by: Option<ClockReading>,
+    /// When the server was last seen suspended.
+    pub(super) last_suspended: Option<ClockReading>,
 }
 
 impl Sides {
@@ -68,7 +78,36 @@ impl Sides {
             }),
             timing: self.timing,
             voters: self.support.version(),
+            suspended: deadline.is_none() && self.defers() && self.resumable_deadline(now).is_some(),
+            just_resumed: self
+                .last_suspended
+                .is_some_and(|at| !now.any_reached(at.plus(RECOVERY))),
+            kill_at: self.kill_at(now).filter(|_| self.defers()),
         }
+    }
+
+    fn defers(&self) -> bool {
+        self.guarded.as_ref().is_some_and(Guarded::defers)
+    }
+
+    /// The deadline that the guard has confirmed, unless the lease has ended for good.
+    fn resumable_deadline(&self, now: ClockReading) -> Option<ClockReading> {
+        let holder = self
+            .holder
+            .as_ref()
+            .filter(|it| it.epoch() > self.fenced && (it.valid(now) || it.is_suspended(now)))?;
+        self.guarded.as_ref()?.limit(holder.deadline()?)
+    }
+
+    /// Until when the guard should defer the kill. Only a running agent asks for that, when renewals are failing or before
+    /// a planned restart. If the agent dies or hangs, the others fail over anyway, and clients should not wait.
+    fn kill_at(&self, now: ClockReading) -> Option<ClockReading> {
+        let deadline = self
+            .resumable_deadline(now)
+            .filter(|_| self.may_suspend && !self.suspension.is_zero())?;
+        let is_at_risk = now.until_any(deadline) <= self.timing.lease() / 2;
+        self.restart_by
+            .or(is_at_risk.then(|| deadline.plus(self.suspension)))
     }
 
     /// The holder sides that a majority of the voters supports now: two, while one epoch passes into the next without a
@@ -90,7 +129,27 @@ impl Sides {
         let until = self.confirmed_by_voters(now);
         let epoch = self.holder.as_ref().map(Holder::epoch);
         let held = epoch.filter(|epoch| *epoch > self.fenced).zip(until);
-        let ended = self.guarded.as_mut()?.tend(held, self.timing.renew(), now)?;
+        let kill_at = self.kill_at(now);
+        let ended = self
+            .guarded
+            .as_mut()?
+            .tend(held, kill_at, self.timing.renew(), now);
+        let suspension = if self.defers() {
+            self.suspension
+        } else {
+            Duration::ZERO
+        };
+        if let Some(holder) = &mut self.holder {
+            holder.allow_suspension(suspension);
+            if holder.is_suspended(now) {
+                self.last_suspended = Some(now);
+                self.next_renewal = self.next_renewal.earlier(now.plus(FIRST_RENEWALS));
+                if self.voter.pledge() > holder.epoch() {
+                    holder.refused(now);
+                }
+            }
+        }
+        let ended = ended?;
         self.end_up_to(ended);
         Some(ended)
     }
@@ -109,7 +168,15 @@ impl Sides {
     /// nothing about a later epoch, whose first renewal may still be under way.
     pub(super) fn ran_out(&mut self, now: ClockReading) -> Option<Epoch> {
         let fenced = self.fenced;
-        let guard_is_due = self.guarded.as_ref().is_some_and(|guarded| guarded.ran_out(now));
+        // The rest of the fence time remains for the kill.
+        let freeze_within = Duration::from_millis(self.timing.fence_ms) / 3;
+        let guard_is_due = self
+            .guarded
+            .as_ref()
+            .is_some_and(|guarded| guarded.ran_out(now, freeze_within));
+        if !guard_is_due && self.defers() && self.resumable_deadline(now).is_some() {
+            return None;
+        }
         let mut sides: Vec<&mut Holder> = [self.holder.as_mut(), self.before.as_mut()]
             .into_iter()
             .flatten()
@@ -148,13 +215,21 @@ impl Sides {
             return Vec::new();
         };
         // Before the first majority every moment counts; afterwards the profile says how often.
-        let pause = if holder.deadline().is_some() {
+        let pause = if holder.valid(now) {
             self.timing.renew()
         } else {
             FIRST_RENEWALS
         };
         self.next_renewal = now.plus(pause);
-        let promise = self.timing.promise();
+        let promise = if renewal.is_probe {
+            Duration::ZERO
+        } else {
+            self.timing.promise()
+        };
+        let restart_by = self.restart_by.filter(|_| self.defers() && !renewal.is_probe);
+        let restarting = restart_by.map(|by| Kind::Restarting {
+            patience: now.until_any(by),
+        });
         let mut out = Vec::new();
         for node in self.voters.all() {
             if node == self.me {
@@ -173,7 +248,13 @@ impl Sides {
                     incarnation: self.incarnation,
                     kind: Kind::Renew { promise },
                 };
-                out.extend(self.peers.of(node).map(|address| (address, datagram)));
+                for kind in std::iter::once(datagram.kind).chain(restarting) {
+                    out.extend(
+                        self.peers
+                            .of(node)
+                            .map(|address| (address, Datagram { kind, ..datagram })),
+                    );
+                }
             }
         }
         out
@@ -242,6 +323,19 @@ impl Sides {
                 self.acknowledged(datagram.epoch, datagram.round, datagram.from, now);
                 None
             }
+            Kind::Restarting { patience } => {
+                self.voter
+                    .await_restart(datagram.epoch, datagram.incarnation, patience);
+                None
+            }
+            Kind::Pledged { .. } if news => {
+                let holder = self
+                    .holder
+                    .as_mut()
+                    .filter(|holder| holder.epoch() == datagram.epoch)?;
+                holder.refused(now);
+                None
+            }
             // A refusal is no reason to stop: a majority of the others may still grant it.
             Kind::Granted | Kind::Pledged { .. } | Kind::TooLong => None,
         }
@@ -282,6 +376,10 @@ mod tests {
             timing: Timing::default(),
             next_renewal: at(150),
             guarded: None,
+            suspension: Duration::ZERO,
+            may_suspend: false,
+            restart_by: None,
+            last_suspended: None,
         }
     }
 

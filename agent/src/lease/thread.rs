@@ -36,6 +36,8 @@ pub enum StartError {
 
 /// The longest wait for a datagram; bounds how late a change that arrived by another way is noticed.
 const LONGEST_WAIT: Duration = Duration::from_millis(50);
+/// Short, so that a guard that fails to freeze the server is noticed well within the fence time.
+const WHILE_SUSPENDED: Duration = Duration::from_millis(5);
 
 /// Starts the lease: the voter at once, the holder side when [`Lease::follow`] says that this node holds an epoch.
 /// `promise` is what the configured terms ask of a voter, so that a new node can vote from its first moment.
@@ -85,6 +87,10 @@ fn run(shared: &Arc<Shared>) {
         let Ok((length, from)) = shared.socket.recv_from(&mut buffer) else {
             continue;
         };
+        if let Some(answer) = proto::reachability::answer(&buffer[..length]) {
+            send(shared, from, answer);
+            continue;
+        }
         let mut sides = shared.lock();
         let now = clock::read();
         // Who writes by the former key is answered by it.
@@ -146,6 +152,9 @@ fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
         if !left.is_zero() {
             wait = wait.min(left);
         }
+    }
+    if sides.status().suspended {
+        wait = wait.min(WHILE_SUSPENDED);
     }
     shared.publish(&sides);
     let guard = sides.guarded.as_ref().and_then(Guarded::line);

@@ -71,6 +71,8 @@ pub enum Kind {
     Pledged { to: Epoch },
     /// My disk does not cover so long a promise yet.
     TooLong,
+    /// My agent is restarting: wait this long after this renewal before a failover. Older agents ignore it.
+    Restarting { patience: Duration },
 }
 
 impl Datagram {
@@ -82,6 +84,7 @@ impl Datagram {
             Kind::Granted => (2, 0),
             Kind::Pledged { to } => (3, to.0),
             Kind::TooLong => (4, 0),
+            Kind::Restarting { patience } => (5, u64::try_from(patience.as_nanos()).unwrap_or(u64::MAX)),
         };
         let mut bytes = [0; LENGTH];
         bytes[..4].copy_from_slice(&MAGIC);
@@ -125,6 +128,9 @@ impl Datagram {
             2 => Kind::Granted,
             3 => Kind::Pledged { to: Epoch(word(5)) },
             4 => Kind::TooLong,
+            5 => Kind::Restarting {
+                patience: Duration::from_nanos(word(5)),
+            },
             _ => return None,
         };
         Some(Datagram {

@@ -8,13 +8,17 @@ use super::Upgrades;
 use super::primary::{Primary, asked};
 use super::schema::{self, Database};
 use super::turnover::{self, Mark};
+use agent_core::cluster::UpgradePhase;
 use agent_postgres::Session;
-use proto::upgrade::CompareReply;
+use proto::upgrade::{CompareReply, ComparedTable};
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The comparison ends after this many rounds in a row in which no further bucket was seen equal.
 const ROUNDS: usize = 10;
+/// The most tables in one reply, and the time after which it is sent.
+const BATCH: u32 = 1000;
+const BATCH_TIME: Duration = Duration::from_secs(3);
 /// How long replication gets between two looks.
 const BETWEEN: Duration = Duration::from_millis(300);
 /// How far behind the side that follows may be.
@@ -44,9 +48,13 @@ pub(super) async fn next(
     room: &Upgrades,
     after_database: &str,
     after_table: &str,
+    batch: bool,
 ) -> Result<Option<CompareReply>, String> {
     let state = room.consensus.state();
     let upgrade = state.upgrade.as_ref().ok_or("no upgrade is in progress")?;
+    if matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Copying) {
+        return Err("the initial copy is not complete".to_owned());
+    }
     let old = Primary::old(&state, upgrade)?;
     let new = Primary::new(room, &state, upgrade).await?;
     // From the side that serves to the one that follows.
@@ -64,21 +72,57 @@ pub(super) async fn next(
         } else {
             ""
         };
-        if let Some(next) = &table_after(from, database, after).await? {
-            let compared = table(from, to, database, next).await?;
+        let tables = tables_after(from, database, after, if batch { BATCH } else { 1 }).await?;
+        let mut compared = compare_all(from, to, database, tables).await?.into_iter();
+        if let Some(first) = compared.next() {
             return Ok(Some(CompareReply {
                 database: database.name.clone(),
-                table: next.clone(),
-                rows: compared.rows,
-                differing: u32::try_from(compared.differing).unwrap_or(u32::MAX),
+                table: first.table,
+                rows: first.rows,
+                differing: first.differing,
+                more: compared.collect(),
             }));
         }
     }
     Ok(None)
 }
 
-/// The next replicated table, as SQL writes it.
-async fn table_after(from: &Primary, database: &Database, after: &str) -> Result<Option<String>, String> {
+/// Compares the first of `tables`, and further ones while there is time.
+async fn compare_all(
+    publisher: &Primary,
+    subscriber: &Primary,
+    database: &Database,
+    tables: Vec<String>,
+) -> Result<Vec<ComparedTable>, String> {
+    let mut all = Vec::new();
+    if tables.is_empty() {
+        return Ok(all);
+    }
+    let (from, to) = tokio::try_join!(publisher.open(&database.name), subscriber.open(&database.name))?;
+    tokio::try_join!(asked(&from, ALIKE), asked(&to, ALIKE))?;
+    turnover::pass_a_mark(&from, &to, database, Mark::Comparison, IN_STEP_WITHIN).await?;
+    let begun = Instant::now();
+    for name in tables {
+        let compared = table((publisher, &from), (subscriber, &to), database, &name).await?;
+        all.push(ComparedTable {
+            table: name,
+            rows: compared.rows,
+            differing: u32::try_from(compared.differing).unwrap_or(u32::MAX),
+        });
+        if begun.elapsed() > BATCH_TIME {
+            break;
+        }
+    }
+    Ok(all)
+}
+
+/// The next replicated tables, as SQL writes them.
+async fn tables_after(
+    from: &Primary,
+    database: &Database,
+    after: &str,
+    limit: u32,
+) -> Result<Vec<String>, String> {
     let after = match after {
         "" => "0".to_owned(),
         name => format!("{}::regclass", agent_postgres::sql_literal(name)),
@@ -86,10 +130,10 @@ async fn table_after(from: &Primary, database: &Database, after: &str) -> Result
     let sql = format!(
         "SET search_path = pg_catalog; SELECT prrelid::regclass FROM pg_publication_rel WHERE prrelid > {after} \
          AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = 'pgctl_upgrade') \
-         AND prrelid <> 'pgctl_upgrade.mark'::regclass ORDER BY prrelid LIMIT 1"
+         AND prrelid <> 'pgctl_upgrade.mark'::regclass ORDER BY prrelid LIMIT {limit}"
     );
     let rows = asked(&from.open(&database.name).await?, &sql).await?;
-    Ok(rows.into_iter().flatten().flatten().next())
+    Ok(rows.into_iter().flatten().flatten().collect())
 }
 
 /// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
@@ -115,38 +159,33 @@ async fn share_a_moment(
 }
 
 async fn table(
-    publisher: &Primary,
-    subscriber: &Primary,
+    (publisher, from): (&Primary, &Session),
+    (subscriber, to): (&Primary, &Session),
     database: &Database,
     table: &str,
 ) -> Result<Compared, String> {
-    let (from, to) = (
-        publisher.open(&database.name).await?,
-        subscriber.open(&database.name).await?,
-    );
-    for session in [&from, &to] {
-        asked(session, ALIKE).await?;
-    }
-    let sql = question(&from, table).await?;
+    let sql = question(from, table).await?;
     let mut open: Option<Vec<String>> = None;
     let mut rows = 0;
     let mut fruitless = 0;
     while fruitless < ROUNDS {
         if open.is_some() {
             tokio::time::sleep(BETWEEN).await;
+            turnover::pass_a_mark(from, to, database, Mark::Comparison, IN_STEP_WITHIN).await?;
         }
-        turnover::pass_a_mark(&from, &to, database, Mark::Comparison, IN_STEP_WITHIN).await?;
         let is_exact = open.is_some()
-            && share_a_moment(publisher, (&from, &to), database, table)
+            && share_a_moment(publisher, (from, to), database, table)
                 .await
                 .is_ok();
         if is_exact {
             open = None;
         } else if open.is_some() {
-            tokio::try_join!(asked(&from, "ROLLBACK"), asked(&to, "ROLLBACK"))?;
+            tokio::try_join!(asked(from, "ROLLBACK"), asked(to, "ROLLBACK"))?;
         }
-        let (here, there) =
-            tokio::try_join!(buckets(publisher, &from, &sql), buckets(subscriber, &to, &sql))?;
+        let (here, there) = tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
+        if is_exact {
+            tokio::try_join!(asked(from, "ROLLBACK"), asked(to, "ROLLBACK"))?;
+        }
         rows = here
             .values()
             .filter_map(|(count, _)| count.parse::<u64>().ok())

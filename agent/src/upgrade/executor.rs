@@ -310,22 +310,31 @@ impl Job<'_> {
 
     pub(super) async fn finish(&self) -> Result<(), String> {
         let session = self.own_session().await?;
-        let mut left = Vec::new();
+        let mut remarks = Vec::new();
         if takedown::is_there(session.as_ref()).await? {
             let (old, new) = (self.old()?, self.new_side().await?);
             let databases = self.databases(&old).await?;
             takedown::objects(&old, &databases).await?;
-            takedown::objects(&new, &databases).await?;
             if self.upgrade.copies_files {
-                left = schema::update_extensions(&new, &databases).await?;
+                let left = schema::update_extensions(&new, &databases).await?;
+                remarks.extend(left.iter().map(|why| format!("could not update extension {why}")));
             }
+            takedown::objects(&new, &databases).await?;
             takedown::role(session.as_ref()).await?;
         }
+        self.reach_finished(remarks).await
+    }
+
+    /// Hands the old version's backups over to the new cluster's retention, and ends the upgrade.
+    pub(super) async fn reach_finished(&self, mut remarks: Vec<String>) -> Result<(), String> {
+        if let Err(why) = self.record_succession().await {
+            remarks.push(format!(
+                "scheduled retention will not expire the old version's backups: {why}"
+            ));
+        }
         self.reach(UpgradePhase::Finished).await?;
-        if !left.is_empty() {
-            let left = left.join("; ");
-            self.note(&format!("could not update extensions: {left}"), false, None)
-                .await;
+        if !remarks.is_empty() {
+            self.note(&remarks.join("; "), false, None).await;
         }
         Ok(())
     }

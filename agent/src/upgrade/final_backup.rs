@@ -1,11 +1,15 @@
-//! Backs up the new cluster and verifies the backup, before `finish` makes a rollback impossible.
+//! Backs up the new cluster and verifies the backup before `finish` makes a rollback impossible. Afterward, hands the old
+//! version's backups over to the new cluster's retention.
 
 use super::executor::Job;
 use super::primary::{connect, new_cluster};
 use agent_core::cluster::{NO_BACKUP, UpgradeOrder};
 use proto::archive::CreateBackupRequest;
 use proto::archive::archive_client::ArchiveClient;
-use repository::{Line, Repository, RepositoryConfig, readable_backups, verify};
+use repository::{Line, Repository, RepositoryConfig, readable_backups, supersede, verify};
+use std::time::Duration;
+
+const RECORD_WITHIN: Duration = Duration::from_secs(30);
 
 impl Job<'_> {
     /// Whether the upgrade may be finished. Otherwise the request was dropped with a reason, or replaced by another one.
@@ -30,6 +34,28 @@ impl Job<'_> {
         );
         self.note(&text, true, None).await;
         false
+    }
+
+    /// Only after rollback is closed, because the old backups can expire from then on.
+    pub(super) async fn record_succession(&self) -> Result<(), String> {
+        let repositories = self.room.file.config.repositories.clone();
+        let Some(system_id) = self.state.system_id.filter(|_| !repositories.is_empty()) else {
+            return Ok(());
+        };
+        let old = Line::new(&self.room.file.config.cluster.name, system_id);
+        let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
+        let new = Line::of_parts(&cluster.name, &cluster.system_id);
+        let now_ms = agent_ports::wall_time::stamp().0.cast_signed();
+        let work = on_own_thread(async move {
+            let mut result = Ok(());
+            for config in &repositories {
+                let record = async { supersede(&Repository::open(config).await?, &old, &new, now_ms).await };
+                result = record.await.map_err(|error| error.to_string()).and(result);
+            }
+            result
+        });
+        let recorded = tokio::time::timeout(RECORD_WITHIN, work).await;
+        recorded.map_err(|_| "a repository did not answer".to_owned())?
     }
 
     async fn back_up(&self) -> Result<(), String> {
@@ -65,7 +91,7 @@ impl Job<'_> {
     }
 }
 
-/// Reads the backup and its WAL from every repository, on a thread that the lease does not depend on.
+/// Reads the backup and its WAL from every repository.
 async fn is_intact(repositories: Vec<RepositoryConfig>, line: Line, id: String) -> Result<(), String> {
     let work = async move {
         for config in &repositories {
@@ -85,9 +111,16 @@ async fn is_intact(repositories: Vec<RepositoryConfig>, line: Line, id: String) 
         }
         Ok(())
     };
+    on_own_thread(work).await
+}
+
+/// Runs `work` on a thread that the lease does not depend on.
+async fn on_own_thread(
+    work: impl Future<Output = Result<(), String>> + Send + 'static,
+) -> Result<(), String> {
     let (mut sender, receiver) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new()
-        .name("upgrade-verify".to_owned())
+        .name("upgrade-backup".to_owned())
         .spawn(move || {
             let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime.block_on(async {
@@ -103,5 +136,5 @@ async fn is_intact(repositories: Vec<RepositoryConfig>, line: Line, id: String) 
     thread.map_err(|error| error.to_string())?;
     receiver
         .await
-        .map_err(|_| "the verification was interrupted".to_owned())?
+        .map_err(|_| "access to the repositories was interrupted".to_owned())?
 }

@@ -69,6 +69,7 @@ mod unvalidated;
 mod wal_marker;
 
 pub use forwarding::forward_ports;
+pub use new_side::NewAgentRequest;
 pub use node_file::{Beside, NodeFile};
 pub use replacement::{Replaced, retire_old_server};
 pub use service::UpgradeService;

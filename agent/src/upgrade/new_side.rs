@@ -10,6 +10,8 @@ use agent_fencing::kernel_lease::Redirects;
 use agent_ports::SqlSession;
 use agent_ports::durable;
 use agent_postgres::{Session, Successor, TreeKiller, find_programs, role_for_upgrades, wal_elsewhere};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -17,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// How often to look whether the new agent and its role are there.
 const LOOK: Duration = Duration::from_secs(1);
@@ -28,16 +30,33 @@ pub(super) const FILE: &str = "node.toml";
 /// Whose data and state lie there. Only what an upgrade has made is ever removed.
 const MARK: &str = "upgrade.id";
 /// What systemd tells this agent alone.
-const OF_THIS_AGENT: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "RUNTIME_DIRECTORY"];
+const OF_THIS_AGENT: [&str; 4] = [
+    "NOTIFY_SOCKET",
+    "WATCHDOG_USEC",
+    "RUNTIME_DIRECTORY",
+    crate::container::SUPERVISED,
+];
+
+/// A signal to this agent that also concerns the new one, which may have the clients.
+pub enum NewAgentRequest {
+    Reload,
+    /// Switch over and stop the server, then reply. The new agent is not started again.
+    ShutDown(oneshot::Sender<()>),
+}
 
 impl Upgrades {
     /// Keeps the new cluster's agent on this node running while there is an upgrade, and removes what one that was given up has left.
     ///
     /// # Errors
     /// When the new agent must take this one's place.
-    pub async fn keep_new_side(self: Arc<Self>, mut stop: watch::Receiver<bool>) -> Result<(), Replaced> {
+    pub async fn keep_new_side(
+        self: Arc<Self>,
+        mut requests: mpsc::UnboundedReceiver<NewAgentRequest>,
+        mut stop: watch::Receiver<bool>,
+    ) -> Result<(), Replaced> {
         let mut states = self.consensus.watch();
         let mut agent: Option<Child> = None;
+        let stopped = stop.clone();
         loop {
             let state = states.borrow_and_update().clone();
             let wanted = state
@@ -94,7 +113,8 @@ impl Upgrades {
             let go_on = tokio::select! {
                 changed = states.changed() => changed.is_ok(),
                 () = tokio::time::sleep(LOOK), if !calm => true,
-                _ = stop.wait_for(|stop| *stop) => false,
+                Some(request) = requests.recv() => pass_on(request, &mut agent, stopped.clone()).await,
+                () = async { drop(stop.wait_for(|stop| *stop).await) } => false,
             };
             if !go_on {
                 end(agent).await;
@@ -111,13 +131,7 @@ impl Upgrades {
         agent: Option<Child>,
     ) -> Result<(), String> {
         tracing::info!("restarting this node's part of the new cluster on the old ports");
-        if let Some(mut agent) = agent {
-            if let Some(mut input) = agent.stdin.take() {
-                drop(input.write_all(b"stop").await);
-            }
-            // A shutdown checkpoint takes as long as it needs.
-            agent.wait().await.map_err(|error| error.to_string())?;
-        }
+        shut_down(agent).await.map_err(|error| error.to_string())?;
         let places = self.file.places(upgrade.to);
         match places.data_dir {
             Some(data_dir) => {
@@ -381,6 +395,40 @@ fn start(file: &Path) -> io::Result<Child> {
         }
     }
     command.spawn()
+}
+
+/// Returns whether the new agent is still wanted.
+async fn pass_on(
+    request: NewAgentRequest,
+    agent: &mut Option<Child>,
+    mut stop: watch::Receiver<bool>,
+) -> bool {
+    match request {
+        NewAgentRequest::Reload => {
+            if let Some(pid) = agent.as_ref().and_then(Child::id) {
+                // It may have exited just now.
+                let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGHUP);
+            }
+            true
+        }
+        NewAgentRequest::ShutDown(done) => {
+            if let Err(error) = shut_down(agent.take()).await {
+                tracing::warn!(%error, "could not wait for the new cluster's agent");
+            }
+            let _ = done.send(());
+            drop(stop.wait_for(|stop| *stop).await);
+            false
+        }
+    }
+}
+
+/// The agent stops its server, after a switchover if it is the primary. A shutdown checkpoint can take any time.
+async fn shut_down(agent: Option<Child>) -> io::Result<()> {
+    let Some(mut agent) = agent else { return Ok(()) };
+    if let Some(mut input) = agent.stdin.take() {
+        drop(input.write_all(b"stop").await);
+    }
+    agent.wait().await.map(drop)
 }
 
 /// It ends when nobody holds its standard input any more.

@@ -141,6 +141,7 @@ impl NodeFile {
                 (upgrade.transfer.is_some() || upgrade.copies_files).into(),
             ),
             ("cluster.follows", "".into()),
+            ("cluster.join_only", false.into()),
             ("peer.listen", listen(config.peer.listen, offset)?),
             (
                 "peer.advertise",
@@ -159,6 +160,7 @@ impl NodeFile {
             changes.extend([
                 ("postgres.data_dir", path(data_dir)),
                 ("postgres.bin_dir", path(programs)),
+                ("postgres.initdb_options", Value::Array(Vec::new())),
                 ("postgres.listen", listen(postgres.listen, offset)?),
                 (
                     "postgres.advertise",

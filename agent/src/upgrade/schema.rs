@@ -390,7 +390,10 @@ pub(super) async fn update_extensions(new: &Primary, databases: &[Database]) -> 
     for database in databases {
         let session = new.open(&database.name).await?;
         for name in asked(&session, outdated).await?.into_iter().flatten().flatten() {
-            let update = format!("ALTER EXTENSION {name} UPDATE");
+            // New members belong to the user that runs the script, and PostgreSQL records that user in their privileges.
+            let update = format!(
+                "SELECT set_config('role', rolname, true) FROM pg_roles WHERE oid = 10; ALTER EXTENSION {name} UPDATE"
+            );
             if let Err(error) = new.run_long(&session, &update).await {
                 left.push(format!("{name} in {}: {error}", database.name));
             }

@@ -365,8 +365,9 @@ impl Wire for UpgradeService {
         let wire::CompareRequest {
             after_database,
             after_table,
+            batch,
         } = request.into_inner();
-        let compared = compare::next(&self.room, &after_database, &after_table).await;
+        let compared = compare::next(&self.room, &after_database, &after_table, batch).await;
         let compared = compared.map_err(|why| {
             refuse(
                 Code::Unavailable,

@@ -125,7 +125,7 @@ impl Job<'_> {
             UpgradeStep::Convert => self.convert().await?,
             UpgradeStep::BackUpAndFinish => {
                 if self.bring().await? && self.back_up_before_finish().await {
-                    self.reach(UpgradePhase::Finished).await?;
+                    self.reach_finished(Vec::new()).await?;
                 }
             }
             UpgradeStep::HandOver if self.bring().await? => return Ok(Then::Done),

@@ -8,6 +8,7 @@ use agent_postgres::{Session, UPGRADE_ROLE};
 use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(30);
+const BOOTSTRAP_SUPERUSER: u32 = 10;
 const DOING: &str = "remove the upgrade's database objects";
 
 /// Removes subscriptions, publications, slots, event triggers and tables of the upgrade from every database of `primary`.
@@ -21,6 +22,13 @@ pub(super) async fn objects(primary: &Primary, databases: &[Database]) -> Result
              DROP PUBLICATION IF EXISTS pgctl_upgrade; DROP SCHEMA IF EXISTS {OWN_SCHEMA} CASCADE"
         );
         let done = session.execute(DOING, &sql, WITHIN).await;
+        done.map_err(|error| error.to_string())?;
+        // Objects that the upgrade's role created, as in an extension update, would prevent dropping it.
+        let reassign = format!(
+            "DO $$ BEGIN IF EXISTS (SELECT FROM pg_shdepend WHERE refobjid = '{UPGRADE_ROLE}'::regrole AND deptype = 'o') \
+             THEN EXECUTE format('REASSIGN OWNED BY {UPGRADE_ROLE} TO %s', {BOOTSTRAP_SUPERUSER}::regrole); END IF; END $$"
+        );
+        let done = session.execute(DOING, &reassign, WITHIN).await;
         done.map_err(|error| error.to_string())?;
         if let Some(left) = leftover(&session).await? {
             return Err(format!(

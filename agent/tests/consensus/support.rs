@@ -77,6 +77,7 @@ impl Home {
             settings: Settings::default(),
             refuses_clients: false,
             awaits_data: false,
+            join_only: false,
             follows: None,
             timing: RaftTiming::LAN,
             start_id: START_ID.fetch_add(1, Ordering::Relaxed),

@@ -233,6 +233,7 @@ fn start_node(
         rollout_role: None,
         wal_dir: None,
         environment_file: None,
+        initdb_options: Vec::new(),
         tablespace_map: BTreeMap::new(),
         wal_commands: None,
         state_dir: state_dir.clone(),

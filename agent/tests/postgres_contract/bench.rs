@@ -112,6 +112,7 @@ impl Bench {
             rollout_role: None,
             wal_dir: None,
             environment_file: None,
+            initdb_options: Vec::new(),
             tablespace_map: std::collections::BTreeMap::new(),
             wal_commands: None,
             state_dir: home.join("state"),

@@ -27,6 +27,9 @@ pub use servers::ServerCertificate;
 pub use stream::Stream;
 pub use trust::{Trust, refused};
 
+/// An invitation for this name can be used by any number of nodes until it expires.
+pub const ANY_NODE: &str = "any-node";
+
 /// Why somebody cannot be trusted, or cannot prove who it is.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {

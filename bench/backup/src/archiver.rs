@@ -174,6 +174,8 @@ impl BackupSource for Server {
                     .parse()
                     .map_err(|_| format!("{version:?} is no version"))?,
                 standby: false,
+                checksums: true,
+                min_recovery: Lsn(0),
             })
         })
     }

@@ -1,4 +1,4 @@
-//! `make bench-backup`: draining a backlog of WAL, a full backup, and a restore, by pgctl, pgBackRest and pg_basebackup, in turn
+//! `make bench-archive`: draining a backlog of WAL, a full backup, and a restore, by pgctl, pgBackRest and pg_basebackup, in turn
 //! on the same machine. See bench/README.md for what is measured and how to read it.
 
 #![allow(

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  sudo -u postgres pgctl audit                  # on the server's machine
+  sudo pgctl audit                  # on the server's machine
   pgctl audit 'host=10.0.0.1 user=auditor'      # needs pg_monitor, and pg_authid for the passwords
   pgctl audit --threshold danger -o json
   pgctl audit log                               # show the agents' audit log

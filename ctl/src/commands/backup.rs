@@ -107,7 +107,7 @@ Examples:
   pgctl backup schedule show
   pgctl config set backup_schedule='every 6h' backup_window_minutes=120
   pgctl config set backup_schedule='0 2 * * sun' drill_schedule='0 6 * * sun'
-  pgctl config set backup_schedule='0 2 * * *' backup_full_every=7   # 1 full, 6 incremental (PostgreSQL 17+)
+  pgctl config set backup_schedule='0 2 * * *' backup_full_every=7   # 1 full, 6 incremental
   pgctl config set expire_schedule='0 5 * * *' verify_schedule='0 4 * * *' dump_schedule='0 3 * * sun'
   pgctl config set backup_schedule=''                          # disable scheduled backups")]
     Schedule {

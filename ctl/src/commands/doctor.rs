@@ -1,15 +1,19 @@
 //! `pgctl doctor`: what clogs a server before it stops.
 
+use super::Frame;
 use crate::checks::{self, Check, Severity, database, server};
 use crate::failure::Failure;
-use crate::output::Format;
+use crate::output::{self, Format};
+use agent_core::timing::TimingProfile;
 use std::process::ExitCode;
 
 /// Check a server for bloat, old transactions, retained WAL and invalid indexes
+///
+/// On a node, it also names the fastest timing profile that the delays between the agents allow.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  sudo -u postgres pgctl doctor                 # on the server's machine
+  sudo pgctl doctor                 # on the server's machine
   pgctl doctor 'host=10.0.0.1 user=monitor'     # needs pg_monitor
   pgctl doctor --threshold danger -o json
   pgctl doctor --metrics > /var/lib/prometheus/node-exporter/pgctl.prom
@@ -26,11 +30,49 @@ pub struct Args {
     metrics: bool,
 }
 
-pub async fn run(format: Format, args: &Args) -> Result<ExitCode, Failure> {
-    match args.metrics {
-        true => checks::metrics("pgctl_doctor_findings", &args.common, CHECKS).await,
-        false => checks::run(format, &args.common, CHECKS).await,
+pub async fn run(
+    frame: impl FnOnce() -> Result<Frame, Failure>,
+    format: Format,
+    args: &Args,
+) -> Result<ExitCode, Failure> {
+    if args.metrics {
+        return checks::metrics("pgctl_doctor_findings", &args.common, CHECKS).await;
     }
+    let code = checks::run(format, &args.common, CHECKS).await?;
+    // The server may belong to no cluster, and the user may have no access to its agents.
+    if format == Format::Table
+        && !args.common.names_a_server()
+        && let Ok(frame) = frame()
+        && let Ok(cluster) = frame.session.cluster().await
+    {
+        output::line(timing_advice(
+            cluster
+                .members
+                .iter()
+                .filter_map(|member| member.longest_silence_ms)
+                .max(),
+        ))?;
+    }
+    Ok(code)
+}
+
+fn timing_advice(longest_ms: Option<u64>) -> String {
+    let Some(longest_ms) = longest_ms else {
+        return "timing: the agents have not measured each other yet".to_owned();
+    };
+    let fastest = TimingProfile::ALL
+        .into_iter()
+        .find(|profile| profile.tolerates(longest_ms));
+    format!(
+        "timing: the longest silence between agents since they started was {longest_ms} ms; {}",
+        fastest.map_or_else(
+            || "no profile tolerates twice that, unless it was a planned outage".to_owned(),
+            |profile| format!(
+                "the fastest profile that tolerates twice that is \"{}\"",
+                profile.name()
+            )
+        )
+    )
 }
 
 const CHECKS: &[Check] = &[
@@ -158,3 +200,21 @@ const CHECKS: &[Check] = &[
          FROM pg_sequences WHERE increment_by > 0 AND NOT cycle AND last_value::numeric > 0.8 * max_value",
     ),
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::timing_advice;
+
+    #[test]
+    fn the_advice_leaves_a_margin_and_needs_evidence() {
+        for (ms, advice) in [
+            (233, "\"lan-fast\""),
+            (234, "\"default\""),
+            (584, "\"wan\""),
+            (2_400, "no profile"),
+        ] {
+            assert!(timing_advice(Some(ms)).contains(advice), "{ms}");
+        }
+        assert!(!timing_advice(None).contains("profile"));
+    }
+}

@@ -56,13 +56,19 @@ pub struct Wanted {
     role: Role,
     /// Database name
     #[arg(long, value_name = "NAME")]
-    dbname: Option<String>,
+    pub(super) dbname: Option<String>,
     /// Database user name
     #[arg(long, value_name = "NAME")]
-    user: Option<String>,
+    pub(super) user: Option<String>,
     /// Require TLS with server verification, and add the cluster's CA certificates to this file
     #[arg(long, value_name = "FILE")]
-    tls: Option<PathBuf>,
+    pub(super) tls: Option<PathBuf>,
+}
+
+impl Wanted {
+    pub(super) fn is_primary(&self) -> bool {
+        matches!(self.role, Role::Primary)
+    }
 }
 
 /// Who is to read it.

@@ -20,6 +20,9 @@ pub struct Args {
     /// Include the checks that passed before each promotion
     #[arg(long)]
     proof: bool,
+    /// Include the duration of each step
+    #[arg(long)]
+    steps: bool,
 }
 
 pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
@@ -44,6 +47,17 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         ],
         records.iter().map(row),
     )?;
+    for record in records
+        .iter()
+        .filter(|record| args.steps && !record.steps.is_empty())
+    {
+        let steps: Vec<String> = record
+            .steps
+            .iter()
+            .map(|step| format!("{} {} ms", step.name, step.duration_ms))
+            .collect();
+        output::line(format!("epoch {}: {}", record.epoch, steps.join(", ")))?;
+    }
     if args.proof {
         for record in &records {
             output::line(format!(

@@ -1,5 +1,6 @@
 //! `pgctl import`: node files out of what another program was configured with.
 
+mod document;
 mod patroni;
 
 use crate::failure::Failure;
@@ -26,7 +27,7 @@ enum From {
     /// Convert the Patroni configuration files of all nodes and the dynamic configuration
     #[command(after_help = "\
 Writes NODE.toml for each node, and settings.sh, which applies Patroni's cluster-wide settings to the running cluster.
-Settings that are not imported are listed with the reason. See docs/patroni-migration.md for the migration steps.
+Changed and omitted settings are listed with the reason. See docs/patroni-migration.md for the migration steps.
 
 Examples:
   pgctl import patroni n1.yml n2.yml n3.yml --dynamic dynamic.yml --into new")]
@@ -48,6 +49,8 @@ struct Report {
     written: Vec<PathBuf>,
     /// What does not carry over, each with the reason.
     left_out: Vec<String>,
+    /// What is imported with another value or meaning.
+    changed: Vec<String>,
 }
 
 pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
@@ -56,12 +59,15 @@ pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
         let text = limits::read_to_string(path);
         text.map_err(|error| Failure::usage(format!("could not read file \"{}\": {error}", path.display())))
             .and_then(|text| {
-                patroni::read(&text).map_err(|why| {
+                document::read(&text).map_err(|why| {
                     Failure::usage(format!("could not import file \"{}\": {why}", path.display()))
                 })
             })
     };
-    let nodes = files.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    let nodes = files
+        .iter()
+        .map(|file| Ok((file.clone(), read(file)?)))
+        .collect::<Result<Vec<_>, Failure>>()?;
     let dynamic = dynamic.as_ref().map(read).transpose()?;
     let imported = patroni::import(nodes, dynamic).map_err(Failure::usage)?;
     std::fs::create_dir_all(into).map_err(|error| {
@@ -79,6 +85,7 @@ pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let report = Report {
         written,
         left_out: imported.left_out,
+        changed: imported.changed,
     };
     if format == Format::Json {
         return output::json(&report);
@@ -86,11 +93,10 @@ pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
     for path in &report.written {
         output::line(path.display().to_string())?;
     }
-    if !report.left_out.is_empty() {
-        output::line("\nNot imported:")?;
-    }
-    for what in &report.left_out {
-        output::line(format!("  {what}"))?;
+    for (heading, lines) in [("Changed", &report.changed), ("Not imported", &report.left_out)] {
+        if !lines.is_empty() {
+            output::line(format!("\n{heading}:\n  {}", lines.join("\n  ")))?;
+        }
     }
     Ok(())
 }

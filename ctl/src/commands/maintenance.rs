@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  sudo -u postgres pgctl maintenance vacuum
-  sudo -u postgres pgctl maintenance analyze --for 30min       # for example, after a major upgrade
+  sudo pgctl maintenance vacuum
+  sudo pgctl maintenance analyze --for 30min       # for example, after a major upgrade
   pgctl maintenance vacuum 'host=10.0.0.1 user=postgres' --database shop")]
 pub struct Args {
     /// Operation to run

@@ -18,7 +18,9 @@ pub mod generate;
 pub mod history;
 pub mod import;
 pub mod list;
+pub mod logs;
 pub mod maintenance;
+pub mod man;
 pub mod member;
 pub mod pause;
 pub mod pg_ctl;
@@ -33,7 +35,9 @@ pub mod restart;
 pub mod restore;
 pub mod resume;
 pub mod role;
+mod safety;
 pub mod secret;
+pub mod setup;
 pub mod site;
 pub mod status;
 pub mod subscription;
@@ -102,6 +106,13 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
     let done = match cli.command {
         Command::List(args) => list::run(&frame()?, &args).await,
         Command::Topology(args) => topology::run(&frame()?, &args).await,
+        Command::Status(args) if args.nagios => {
+            return safety::check(async { frame()?.session.cluster().await }.await);
+        }
+        Command::Init(args) => setup::init(globals(), &args).await,
+        Command::Join(args) => setup::join(globals(), &args).await,
+        Command::Logs(args) => logs::run(&args).await,
+        Command::Man(args) => man::run(&args),
         Command::Status(args) => status::run(&frame()?, &args).await,
         Command::Switchover(args) => switchover::run(&frame()?, &args).await,
         Command::Failover(args) => failover::run(&frame()?, &args).await,
@@ -138,7 +149,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Psql(args) => psql::run(&frame()?, &args).await,
         // What they find is no failure of theirs.
         Command::Audit(args) => return audit::run(frame, cli.output, &args).await,
-        Command::Doctor(args) => return doctor::run(cli.output, &args).await,
+        Command::Doctor(args) => return doctor::run(frame, cli.output, &args).await,
         Command::Maintenance(args) => maintenance::run(cli.output, &args).await,
         Command::Publication(args) => publication::run(cli.output, &args).await,
         Command::Subscription(args) => subscription::run(cli.output, &args).await,

@@ -14,7 +14,7 @@ const VERBS: [&str; 11] = [
     "unregister",
 ];
 
-/// Options of `pg_ctl` that ours do not have: with one of them `restart` and `reload` are meant for it.
+/// Options of `pg_ctl` that ours do not have: with one of them `restart`, `reload` and `init` are meant for it.
 const OPTIONS: [&str; 7] = ["-m", "--mode", "-w", "-W", "-l", "-s", "-t"];
 
 /// What to say if `arguments` (the program's own name first) are meant for `pg_ctl`.
@@ -28,7 +28,7 @@ pub fn pointer(arguments: &[String]) -> Option<String> {
         .find(|word| !word.starts_with('-'))
         .filter(|word| VERBS.contains(&word.as_str()))
         .filter(|verb| {
-            let ours = matches!(verb.as_str(), "restart" | "reload");
+            let ours = matches!(verb.as_str(), "restart" | "reload" | "init");
             !ours || words.iter().any(|word| OPTIONS.contains(&word.as_str()))
         });
     if !data_dir && verb.is_none() {
@@ -37,7 +37,7 @@ pub fn pointer(arguments: &[String]) -> Option<String> {
     let instead = match verb.map(String::as_str) {
         Some("promote") => "change the primary with \"pgctl switchover --to NODE\".",
         Some("reload") => "reload the configuration with \"pgctl reload\".",
-        Some("initdb" | "init") => "the agents run initdb when they first start.",
+        Some("initdb" | "init") => "run \"pgctl init\" without pg_ctl's options on the first node.",
         _ => "run \"pgctl member maintenance NODE on\" before working on a node.",
     };
     Some(format!(
@@ -78,6 +78,7 @@ mod tests {
             "pgctl --help",
             "pgctl switchover --to n2",
             "pgctl dsn",
+            "pgctl init --data-dir /data",
             "pgctl restart --pending",
             "pgctl reload n2",
         ] {

@@ -148,6 +148,17 @@ pub(super) async fn ask<T>(
         .await
 }
 
+/// One line for each unfinished procedure; none if the agent cannot list them.
+pub(super) async fn running(session: &Session) -> Vec<String> {
+    let procedures = list(session, false).await.unwrap_or_default().procedures;
+    let unfinished = procedures
+        .iter()
+        .filter(|procedure| procedure.ended_unix_ms.is_none());
+    unfinished
+        .map(|it| format!("{}: {}", display::title(it), display::summary(it)))
+        .collect()
+}
+
 async fn list(session: &Session, all: bool) -> Result<ListReply, Failure> {
     ask(session, Intent::Read, async |mut client| {
         client.list(ListRequest { all }).await

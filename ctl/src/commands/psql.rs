@@ -3,10 +3,14 @@
 use super::Frame;
 use super::dsn::{self, Wanted};
 use crate::failure::Failure;
+use crate::local_node::LocalServer;
+use crate::output;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// Open psql on the primary, or on the server selected by --role
+///
+/// With sudo on a data node and without --user or --role, it opens that node's own server as the superuser.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -21,8 +25,46 @@ pub struct Args {
 }
 
 pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let dsn = dsn::string(frame, &args.wanted).await?;
-    let error = Command::new("psql").arg(dsn).args(&args.arguments).exec();
+    let mut psql = Command::new("psql");
+    let names_user = args.wanted.user.is_some()
+        || args
+            .arguments
+            .iter()
+            .any(|it| it.starts_with("-U") || it.starts_with("--user"));
+    match LocalServer::for_root()
+        .filter(|_| !names_user && args.wanted.tls.is_none() && args.wanted.is_primary())
+    {
+        None => drop(psql.arg(dsn::string(frame, &args.wanted).await?)),
+        Some(local) => {
+            let cluster = frame.session.cluster().await?;
+            if cluster.name != local.cluster
+                || !cluster.members.iter().any(|member| member.name == local.node)
+            {
+                return Err(Failure::usage(
+                    "this machine is not a node of that cluster; specify a role with --user",
+                ));
+            }
+            if cluster.holder != local.node {
+                let primary = output::text_or_dash(&cluster.holder);
+                eprintln!("pgctl: connecting to the standby on this node; the primary is \"{primary}\"");
+            }
+            let database = args
+                .wanted
+                .dbname
+                .clone()
+                .or_else(|| std::env::var("PGDATABASE").ok());
+            psql.envs([
+                ("PGHOST", local.socket_dir),
+                ("PGPORT", local.port),
+                ("PGUSER", local.superuser),
+            ])
+            .env("PGDATABASE", database.as_deref().unwrap_or("postgres"))
+            .env("HOME", local.account.dir)
+            .uid(local.account.uid.as_raw())
+            .gid(local.account.gid.as_raw());
+        }
+    }
+    let error = psql.args(&args.arguments).exec();
     // It comes back only if there is none.
     Err(Failure::Refused {
         id: "no-psql".to_owned(),

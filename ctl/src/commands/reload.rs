@@ -12,7 +12,7 @@ const READ: Duration = Duration::from_secs(15);
 /// Reload the PostgreSQL configuration, including changes made outside pgctl
 ///
 /// Use this command after renewing certificates or editing configuration files, including files that they include.
-/// Changes made with `pgctl config` take effect without it. node.toml is read only when the agent starts.
+/// Changes made with `pgctl config` take effect without it. For node.toml, use `systemctl reload pgctl-agent`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:

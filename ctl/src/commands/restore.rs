@@ -17,19 +17,18 @@ use account::Account;
 use agent_core::pg::{Lsn, TimelineId};
 use clap::{ArgGroup, ValueEnum};
 use repository::{
-    Catalogue, Forecast, Inventory, Placed, Plan, Remap, Tablespace, Target, Wish, chain, inventory,
-    nothing_later, pace, parse_time_exactly, plan_by_wal, restore_into, restore_over, sizes,
+    Catalogue, Destination, Forecast, Inventory, Placed, Plan, Remap, Tablespace, Target, Wish, chain,
+    inventory, inventory_from, nothing_later, pace, parse_time_exactly, plan_by_wal, sizes,
 };
 use serde::Serialize;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Restore a backup into a directory or in place, with point-in-time recovery (PITR)
 ///
 /// --into reads the repository directly and contacts no agent. Run it as the user that will run the server, or with
-/// sudo, which makes that user the owner of the files. Nothing is overwritten without --delta. The restored server
-/// neither archives WAL nor streams from a primary. At the target it is promoted to a new timeline, unless --action
-/// specifies otherwise.
+/// sudo, which makes that user the owner of the files. Nothing is overwritten without --delta. If the restore is
+/// interrupted, repeat the command to continue it. The restored server neither archives WAL nor streams from a primary.
+/// At the target it is promoted to a new timeline, unless --action specifies otherwise.
 ///
 /// --in-place stops the cluster, sets one node's data directory aside, and recovers that node to the target for
 /// read-only inspection. Then use --step to try another target, --commit to promote the node, or --abort to return to
@@ -110,8 +109,8 @@ pub struct Args {
     /// path as \=. Unmapped tablespaces keep their original location
     #[arg(long, value_name = "OLD=NEW", conflicts_with_all = ["scratch", "in_place", "step", "commit", "abort", "status"])]
     tablespace_map: Vec<Remap>,
-    /// Restore over an older data directory of the same cluster: keep matching bytes, and replace or remove everything
-    /// else
+    /// Restore over an older data directory of the same cluster: fetch only the blocks that differ, and remove
+    /// everything else. Includes the tablespaces that the directory links to
     #[arg(long, requires = "into")]
     delta: bool,
     /// Show the restore plan without changing anything
@@ -267,10 +266,35 @@ struct Planned {
 
 async fn planned(args: &Args, opened: &Opened) -> Result<Planned, Failure> {
     let target = target(args)?;
+    let entries = opened.backups().await?;
+    // The WAL since the likely backup is usually enough. Only if it is not is all WAL listed.
+    let likely = entries.iter().rfind(|entry| match (&args.backup, &target) {
+        (Some(id), _) => entry.id == *id,
+        (None, Target::Latest | Target::Immediate) => true,
+        (None, Target::Time(ms)) => entry.ended_ms <= *ms,
+        (None, Target::Lsn(lsn)) => entry.stop <= *lsn,
+        (None, Target::Xid(_) | Target::Name(_)) => false,
+    });
+    if let Some(likely) = likely
+        && let Ok(there) = inventory_from(&opened.repository, &opened.line, likely).await
+        && let Ok(planned) = plan_with(args, opened, &target, &entries, there).await
+        && planned.entry.id == likely.id
+    {
+        return Ok(planned);
+    }
     let there = inventory(&opened.repository, &opened.line)
         .await
         .map_err(refused)?;
-    let entries = opened.backups().await?;
+    plan_with(args, opened, &target, &entries, there).await
+}
+
+async fn plan_with(
+    args: &Args,
+    opened: &Opened,
+    target: &Target,
+    entries: &[Catalogue],
+    there: Inventory,
+) -> Result<Planned, Failure> {
     let timeline = args.timeline.map(TimelineId);
     let no_plan = |message: String, next: &str| Failure::Refused {
         id: "no-plan".to_owned(),
@@ -278,12 +302,12 @@ async fn planned(args: &Args, opened: &Opened) -> Result<Planned, Failure> {
         next: next.to_owned(),
     };
     let wish = Wish {
-        target: &target,
+        target,
         backup: args.backup.as_deref(),
         timeline,
     };
     let (repository, line) = (&opened.repository, &opened.line);
-    let plan = plan_by_wal(repository, line, &entries, &there, &wish, |segment| {
+    let plan = plan_by_wal(repository, line, entries, &there, &wish, |segment| {
         tell_where(&format!("searching for the recovery target in {segment}"));
     });
     let plan = match plan.await {
@@ -308,7 +332,7 @@ async fn planned(args: &Args, opened: &Opened) -> Result<Planned, Failure> {
              Otherwise, specify --backup to let the server search for the target.",
         ));
     }
-    let chain = chain(&entries, &plan.backup);
+    let chain = chain(entries, &plan.backup);
     let chain = chain.ok_or_else(|| Failure::local("a backup required by the restore plan is missing"))?;
     let sizes = sizes(&chain);
     let entry = chain.last().map(|entry| (*entry).clone());
@@ -365,26 +389,36 @@ async fn restore(
     let into = prepare(into)?;
     let lines = describe(planned).into_iter().chain(tablespaces::describe(places));
     lines.for_each(|line| eprintln!("{line}"));
+    let all = places
+        .iter()
+        .fold(planned.sizes.0, |sum, place| sum + place.bytes);
     let mut done = 0;
     let progress = |bytes_more| {
         done += bytes_more;
-        tell(done, entry.bytes);
+        tell_where(&format!("{} of about {}", bytes(done), bytes(all)));
     };
-    let is_empty = fs::read_dir(&into).is_ok_and(|mut entries| entries.next().is_none());
     let ready = |into: &Path| {
         recovery_config::configure(into, args, plan, opened, there, account)
             .map_err(|error| format!("could not configure recovery: {error}"))
     };
-    let unpacked = if args.delta && !is_empty {
-        restore_over(&opened.repository, entry, &into, progress, ready).await
-    } else {
-        restore_into(&opened.repository, entry, &into, places, progress, ready).await
+    let destination = Destination {
+        into: &into,
+        places,
+        delta: is_over_existing(args, &into),
+        seed: None,
     };
+    let unpacked = repository::restore(&opened.repository, entry, destination, progress, ready).await;
+    tell_where("");
     let unpacked = unpacked.map_err(refused)?;
     if let Some(account) = account {
         handover::run(account, &into, opened, planned).await?;
     }
     Ok(Restored { into, unpacked })
+}
+
+/// Whether the files in `into` are compared with the backup.
+fn is_over_existing(args: &Args, into: &Path) -> bool {
+    args.delta || repository::is_interrupted(into) || handover::is_interrupted(into)
 }
 
 /// Microseconds since 1970.
@@ -478,14 +512,5 @@ fn prepare(into: &Path) -> Result<PathBuf, Failure> {
 fn tell_where(what: &str) {
     if std::io::IsTerminal::is_terminal(&std::io::stderr()) {
         eprint!("\r\x1b[K{what}");
-    }
-}
-
-fn tell(done: u64, all: u64) {
-    if std::io::IsTerminal::is_terminal(&std::io::stderr()) {
-        eprint!("\r\x1b[K{} of {}", bytes(done), bytes(all));
-        if done >= all {
-            eprintln!();
-        }
     }
 }

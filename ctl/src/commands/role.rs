@@ -15,8 +15,8 @@ use wanted::{Rule, Wanted};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  sudo -u postgres pgctl role apply roles.toml
-  sudo -u postgres pgctl role apply roles.toml --dry-run
+  sudo pgctl role apply roles.toml
+  sudo pgctl role apply roles.toml --dry-run
 
 Example roles.toml:
   [databases.shop]
@@ -39,7 +39,7 @@ enum Verb {
     /// Each database gets the roles NAME_read, NAME_write and NAME_migrate, with privileges on existing objects and on
     /// those that NAME_migrate creates later. CREATE on schema public is revoked from PUBLIC. Roles and databases that
     /// the file does not name are not changed.
-    #[command(after_help = "Examples:\n  sudo -u postgres pgctl role apply roles.toml")]
+    #[command(after_help = "Examples:\n  sudo pgctl role apply roles.toml")]
     Apply {
         /// TOML file that defines the databases and logins
         file: PathBuf,
@@ -148,7 +148,7 @@ fn failed(statement: &str, error: &tokio_postgres::Error) -> Failure {
     Failure::Refused {
         id: "role-refused".to_owned(),
         message: format!("{shown}: {}", cause(error)),
-        next: "This database was not changed. The command requires a superuser on the primary: sudo -u postgres pgctl role apply ..."
+        next: "This database was not changed. The command requires a superuser on the primary: sudo pgctl role apply ..."
             .to_owned(),
     }
 }

@@ -14,11 +14,15 @@ use proto::control::{Cluster, Disk, FeatureLevel, FenceLayer, Member};
 Examples:
   pgctl status
   pgctl status --endpoint 10.0.0.2     # as that one agent sees it
-  pgctl status --check || page-someone # exit code 1 unless the cluster is writable")]
+  pgctl status --check || page-someone # exit code 1 unless the cluster is writable
+  pgctl status --nagios")]
 pub struct Args {
     /// Exit with code 1 unless the cluster accepts writes
     #[arg(long)]
     check: bool,
+    /// Print one line for a monitoring system, and exit with 0 (healthy), 1 (degraded), 2 (unavailable) or 3 (unknown)
+    #[arg(long, conflicts_with = "check")]
+    pub nagios: bool,
 }
 
 pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
@@ -91,6 +95,9 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         .and_then(|member| member.lease_left_ms);
     if let Some(left) = lease {
         fact("lease", format!("{} left", span(left)));
+    }
+    for (name, value) in cluster.safety.iter().flat_map(super::safety::facts) {
+        fact(name, value);
     }
     fact("timeline", cluster.timeline.to_string());
     fact("system id", text_or_dash(&cluster.system_id));

@@ -10,11 +10,13 @@ use crate::quantity::quantity;
 use crate::wall_time::{span, utc};
 use agent_core::units::Unit;
 use proto::control::{Cluster, Event, Member};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-/// Show a live view of members, WAL rate, the lease, running operations and recent events
+/// Show a live view of the topology, survivable failures, lag, backups, procedures and events
+///
+/// Press q to quit.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -37,9 +39,29 @@ pub struct Args {
 #[derive(Default)]
 struct Positions {
     seen: BTreeMap<String, (Instant, u64)>,
+    /// Each standby's latest replay lags.
+    lags: BTreeMap<String, VecDeque<Option<u64>>>,
 }
 
+const LAG_SAMPLES: usize = 60;
+
 impl Positions {
+    /// Records the member's lag, and draws its history. Unknown lag is a gap.
+    fn lag_chart(&mut self, member: &Member) -> Option<String> {
+        const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+        let lags = self.lags.entry(member.name.clone()).or_default();
+        lags.push_back(member.replay_lag_bytes.filter(|_| member.state != "silent"));
+        lags.drain(..lags.len().saturating_sub(LAG_SAMPLES));
+        let peak = lags.iter().flatten().max().copied()?;
+        let bar = |lag: u64| BARS[(lag.saturating_mul(7) / peak.max(1)) as usize];
+        let bars: String = lags.iter().map(|lag| lag.map_or(' ', bar)).collect();
+        Some(format!(
+            "replay lag of {}  {bars}  peak {}",
+            limits::one_line(&member.name),
+            bytes(peak)
+        ))
+    }
+
     /// Bytes a second since the last look; `None` after the first.
     fn rate(&mut self, member: &Member, now: Instant) -> Option<u64> {
         let end = position(member.lsn.as_deref()?)?;
@@ -64,6 +86,13 @@ fn position(text: &str) -> Option<u64> {
 }
 
 pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+    tokio::select! {
+        shown = show(frame, args) => shown,
+        () = crate::keyboard::quit(), if !args.once => Ok(()),
+    }
+}
+
+async fn show(frame: &Frame, args: &Args) -> Result<(), Failure> {
     let mut positions = Positions::default();
     let mut first = true;
     loop {
@@ -76,12 +105,16 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             Ok(cluster) => {
                 let told = events(frame, 0).await.unwrap_or_default();
                 let skipped = told.len().saturating_sub(args.events);
-                Some(page(
+                let mut page = page(
                     &cluster,
                     told.iter().skip(skipped),
                     &mut positions,
                     Instant::now(),
-                ))
+                );
+                for line in super::procedure::running(&frame.session).await {
+                    page += &format!("\n{}", limits::one_line(&line));
+                }
+                Some(page)
             }
             // The cluster may be back the next time.
             Err(failure @ (Failure::Unreachable { .. } | Failure::Refused { .. })) if !args.once => {
@@ -113,6 +146,14 @@ fn page<'a>(
 ) -> String {
     let mut lines = vec![headline(cluster)];
     lines.extend(under_way(cluster).iter().map(|line| limits::one_line(line)));
+    let facts = cluster.safety.iter().flat_map(super::safety::facts);
+    lines.extend(facts.map(|(name, value)| format!("{name:<16} {}", limits::one_line(&value))));
+    lines.push(String::new());
+    lines.extend(
+        super::topology::tree(cluster)
+            .iter()
+            .map(|line| limits::one_line(line)),
+    );
     lines.push(String::new());
     let rows = cluster.members.iter().map(|member| {
         let mut row = row(member);
@@ -135,6 +176,12 @@ fn page<'a>(
         "NOTES",
     ];
     lines.push(output::in_columns(&headings, rows));
+    lines.extend(
+        cluster
+            .members
+            .iter()
+            .filter_map(|member| positions.lag_chart(member)),
+    );
     lines.push(String::new());
     lines.extend(events.map(|event| {
         format!(

@@ -158,7 +158,7 @@ fn request(order: &str) -> DirectRequest {
 struct StartArgs {
     #[command(flatten)]
     version: Version,
-    /// Give the new cluster this cluster's name and, at `finish`, its ports and its place on every node (recommended)
+    /// Keep the cluster's name, and move the new servers and agents to the original ports at `finish` (recommended)
     #[arg(long)]
     replace: bool,
     /// Let this role log in to the new cluster's standbys with its password, from any address, before the cutover
@@ -361,30 +361,31 @@ async fn direct(globals: &Globals, order: &str) -> Result<(), Failure> {
 /// One table after the other.
 async fn compare(globals: &Globals) -> Result<(), Failure> {
     let session = globals.session()?.at_least(crate::session::NO_TIMEOUT);
-    let mut request = CompareRequest::default();
+    let mut request = CompareRequest {
+        batch: true,
+        ..CompareRequest::default()
+    };
     let (mut all, mut differing) = (Vec::new(), 0);
     loop {
         let asked = async |mut client: Client| client.compare(request.clone()).await;
-        let table = ask(&session, Intent::Read, asked).await?;
-        if table.table.is_empty() {
+        let reply = ask(&session, Intent::Read, asked).await?;
+        if reply.table.is_empty() {
             break;
         }
-        request = CompareRequest {
-            after_database: table.database.clone(),
-            after_table: table.table.clone(),
-        };
-        differing += usize::from(table.differing > 0);
-        if globals.output == Format::Table {
-            let verdict = match table.differing {
+        let more = reply.more.into_iter().map(|it| (it.table, it.rows, it.differing));
+        for (table, rows, parts) in std::iter::once((reply.table, reply.rows, reply.differing)).chain(more) {
+            differing += usize::from(parts > 0);
+            let verdict = match parts {
                 0 => "equal".to_owned(),
                 parts => format!("DIFFERS in {parts} of 256 parts"),
             };
-            output::line(format!(
-                "{}: {}, {} rows: {verdict}",
-                table.database, table.table, table.rows
-            ))?;
+            if globals.output == Format::Table {
+                output::line(format!("{}: {table}, {rows} rows: {verdict}", reply.database))?;
+            }
+            all.push(serde_json::json!({ "database": reply.database, "table": table, "rows": rows, "differing": parts }));
+            request.after_table = table;
         }
-        all.push(table);
+        request.after_database = reply.database;
     }
     if globals.output == Format::Json {
         output::json(&all)?;

@@ -2,6 +2,7 @@
 
 mod get;
 mod holes;
+mod read_ahead;
 pub mod status;
 
 use crate::cli::Globals;
@@ -49,6 +50,9 @@ enum Verb {
         /// Destination path (%p)
         #[arg(value_name = "PATH")]
         path: PathBuf,
+        /// Run as the background process that fetches the following segments
+        #[arg(long, hide = true)]
+        read_ahead: bool,
         #[command(flatten)]
         which: Which,
     },
@@ -62,7 +66,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             order,
             name,
             path,
+            read_ahead,
             which,
-        } => get::run(which, order, name, path).await,
+        } => get::run(which, order, name, path, *read_ahead).await,
     }
 }

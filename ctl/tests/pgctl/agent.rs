@@ -71,6 +71,12 @@ impl Control for Agent {
             self.script.lock().expect("no panic").cluster.clone(),
         ))
     }
+    async fn check_reachability(
+        &self,
+        _: Request<wire::CheckReachabilityRequest>,
+    ) -> Result<Response<wire::Reachability>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
     async fn explain(&self, _: Request<wire::ExplainRequest>) -> Result<Response<Explanation>, Status> {
         let gate = wire::Gate {
             id: "old-holder-is-fenced".to_owned(),

@@ -255,6 +255,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         archive: None,
         level: 0,
         open_port: None,
+        silences_ms: Vec::new(),
         progress: None,
         work: Vec::new(),
     }
@@ -379,6 +380,7 @@ impl Rig {
                 position: None,
                 granted_at: WallTime(1),
                 opened_at: None,
+                steps: Vec::new(),
                 may_have_lost_bytes: None,
                 stonith: Vec::new(),
             });

@@ -296,6 +296,7 @@ impl ClusterState {
             cause: change.cause,
             why: change.why.clone(),
             proof: decided.proof,
+            steps: decided.steps,
             timeline,
             position,
             granted_at: change.at,

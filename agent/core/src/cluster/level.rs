@@ -29,6 +29,9 @@ pub struct Decided {
     pub timeline: TimelineId,
     /// The gates that stood open, in words.
     pub proof: Vec<String>,
+    /// The steps before the grant, with their durations in milliseconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<(String, u64)>,
 }
 
 impl EpochChange {
@@ -43,6 +46,7 @@ impl EpochChange {
             revision: state.revision,
             timeline,
             proof: in_words(gates),
+            steps: Vec::new(),
         });
         self
     }
@@ -80,6 +84,7 @@ impl ClusterState {
                 revision: self.revision,
                 timeline: self.timeline_for(change)?,
                 proof: in_words(&gates),
+                steps: Vec::new(),
             });
         }
         match &change.decided {

@@ -200,6 +200,7 @@ mod tests {
             archive: None,
             level: 0,
             open_port: None,
+            silences_ms: Vec::new(),
             progress: None,
             work: Vec::new(),
         }

@@ -277,9 +277,8 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     number!(
         "backup_full_every",
         "1 to 100",
-        "Take a full backup every N scheduled backups and incremental backups in between (PostgreSQL \
-         17 and later). With 1, every backup is full. Requested backups and the first backup after a \
-         failover or a failed attempt are always full.",
+        "Take a full backup every N scheduled backups and incremental backups in between. With 1, every \
+         backup is full. Requested backups and the first backup after a failed attempt are always full.",
         backup_full_every
     ),
     SettingKey {

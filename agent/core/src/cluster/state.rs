@@ -220,6 +220,9 @@ pub struct EpochRecord {
     /// Proofs that this epoch's holder was turned off, oldest first.
     #[serde(default)]
     pub stonith: Vec<StonithProof>,
+    /// The steps before the grant, with their durations in milliseconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<(String, u64)>,
 }
 
 /// Automation is off.

@@ -1,12 +1,15 @@
 //! The JSON bodies. Field names are Patroni's where Patroni has the fact; what is our own stands under `pgctl`.
 
 use super::checks::Facts;
-use super::{HealthSnapshot, Instants};
+use super::{HealthSnapshot, Instants, patroni_bodies};
 use crate::cluster::{Member, MemberKind};
 use crate::ids::NodeId;
 use crate::reason::Reason;
 use crate::view::{PgObservation, PrimaryView, Server, StandbyView};
 use serde_json::{Map, Value, json};
+
+/// Even the times of these are not shown without authentication.
+const PRIVATE_EVENTS: [&str; 3] = ["access-", "invitation-", "passwords-"];
 
 /// All about this node; `shut` is the condition that made the answer a 503.
 pub(super) fn node(snapshot: &HealthSnapshot, now: Instants, shut: Option<&Reason>) -> Value {
@@ -21,6 +24,15 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: Instants, shut: Option<&Reaso
     body.insert("role".to_owned(), json!(role(facts.is_witness(), pg)));
     if let Some(pg) = pg {
         describe_server(&mut body, pg);
+    }
+    if let Some(started) = snapshot.server_started {
+        body.insert(
+            "postmaster_start_time".to_owned(),
+            json!(patroni_bodies::time(started)),
+        );
+    }
+    if let Some(restart) = scheduled_restart(snapshot, snapshot.node) {
+        body.insert("scheduled_restart".to_owned(), restart);
     }
     if let Some(pause) = &state.pause {
         body.insert("pause".to_owned(), json!(true));
@@ -41,7 +53,7 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: Instants, shut: Option<&Reaso
     }
     body.insert(
         "patroni".to_owned(),
-        json!({ "version": snapshot.agent_version, "scope": state.name, "name": snapshot.name }),
+        json!({ "version": patroni_bodies::VERSION, "scope": state.name, "name": snapshot.name }),
     );
     body.insert("pgctl".to_owned(), own_facts(&facts));
     body.insert(
@@ -139,11 +151,68 @@ pub(super) fn cluster(snapshot: &HealthSnapshot, now: Instants) -> Value {
         .iter()
         .map(|(node, member)| member_row(&facts, *node, member))
         .collect();
-    json!({
-        "scope": snapshot.state.name,
+    let state = &snapshot.state;
+    let mut body = json!({
+        "scope": state.name,
         "members": members,
-        "pause": snapshot.state.pause.is_some(),
-        "epoch": snapshot.state.epoch,
+        "pause": state.pause.is_some(),
+        "epoch": state.epoch,
+    });
+    if let Some(planned) = &state.planned_switchover {
+        body["scheduled_switchover"] = json!({
+            "at": patroni_bodies::time(planned.due),
+            "from": state.holder.map(|node| state.name_of(node)),
+            "to": planned.to.map(|node| state.name_of(node)),
+        });
+    }
+    body
+}
+
+fn scheduled_restart(snapshot: &HealthSnapshot, node: NodeId) -> Option<Value> {
+    let order = snapshot
+        .state
+        .restart
+        .as_ref()
+        .filter(|order| order.left.contains(&node))?;
+    Some(json!({ "schedule": patroni_bodies::time(order.due?) }))
+}
+
+/// The assessment, the running procedures and the latest events. Their texts are left out: they can quote SQL, paths and
+/// user names.
+pub(super) fn safety(snapshot: &HealthSnapshot, now: Instants) -> Value {
+    let state = &snapshot.state;
+    let max_age = Facts { snapshot, now }.max_age();
+    let safety = super::assess(state, |node| {
+        snapshot
+            .view
+            .fresh(node, now.mono, max_age)
+            .map(|report| &**report)
+    });
+    let losses = safety.losses.iter();
+    let losses = losses
+        .map(|loss| json!({ "lost": loss.lost, "survived": loss.survived, "consequence": loss.consequence }));
+    let procedures = state.procedures.unfinished();
+    let procedures = procedures.map(
+        |record| json!({ "id": record.id, "kind": record.key.kind.name(), "started_ms": record.started }),
+    );
+    let events = state
+        .events
+        .iter()
+        .rev()
+        .filter(|event| !PRIVATE_EVENTS.iter().any(|it| event.kind.starts_with(it)));
+    let events = events
+        .take(12)
+        .map(|event| json!({ "at_ms": event.at, "kind": event.kind }));
+    json!({
+        "node": snapshot.name,
+        "at_ms": snapshot.taken,
+        "available": safety.available,
+        "warnings": safety.warnings,
+        "losses": losses.collect::<Vec<_>>(),
+        "recoverable": safety.recoverable,
+        "last_drill_ms": safety.last_drill,
+        "procedures": procedures.collect::<Vec<_>>(),
+        "events": events.collect::<Vec<_>>(),
     })
 }
 
@@ -200,6 +269,27 @@ fn member_row(facts: &Facts<'_>, node: NodeId, member: &Member) -> Value {
                 .map(|(end, here)| end.bytes_since(here.lsn));
             row.insert("lag".to_owned(), lag.map_or(json!("unknown"), |lag| json!(lag)));
         }
+        if let Some(Server::Standby(StandbyView {
+            upstream: Some(upstream),
+            ..
+        })) = pg.map(|pg| &pg.server)
+        {
+            let address = Some((upstream.host.as_str(), upstream.port));
+            let source = state
+                .members
+                .keys()
+                .find(|other| state.replication_address(**other) == address);
+            row.insert(
+                "upstream".to_owned(),
+                json!(source.map(|source| state.name_of(*source))),
+            );
+        }
+        if pg.is_some_and(|pg| !pg.pending_restart.is_empty()) {
+            row.insert("pending_restart".to_owned(), json!(true));
+        }
+        row.extend(
+            scheduled_restart(facts.snapshot, node).map(|restart| ("scheduled_restart".to_owned(), restart)),
+        );
     }
     let tags = state.tags_of(node);
     if !tags.is_empty() {

@@ -51,6 +51,7 @@ pub(super) fn first_shut(
         | Endpoint::History
         | Endpoint::Config
         | Endpoint::Metrics
+        | Endpoint::Safety
         | Endpoint::Ui => Ok(()),
     };
     met.err()

@@ -37,13 +37,15 @@ pub enum Endpoint {
     Config,
     /// For Prometheus.
     Metrics,
+    /// Which failures the cluster would survive.
+    Safety,
     /// A page for people.
     Ui,
 }
 
 impl Endpoint {
     /// Every path that is answered, with `/primary` for the plain `/`.
-    pub const PATHS: [&str; 26] = [
+    pub const PATHS: [&str; 27] = [
         "/",
         "/primary",
         "/read-write",
@@ -67,6 +69,7 @@ impl Endpoint {
         "/history",
         "/config",
         "/metrics",
+        "/safety",
         "/ui",
         "/master",
         "/standby_leader",
@@ -100,6 +103,7 @@ impl Endpoint {
             "/history" => Endpoint::History,
             "/config" => Endpoint::Config,
             "/metrics" => Endpoint::Metrics,
+            "/safety" => Endpoint::Safety,
             "/ui" => Endpoint::Ui,
             _ => return None,
         })

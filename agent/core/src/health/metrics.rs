@@ -55,6 +55,12 @@ fn agent(page: &mut Page, facts: &Facts<'_>) {
         );
     }
     let own = snapshot.view.reports.get(&snapshot.node);
+    let silences = own.into_iter().flat_map(|(_, report)| &report.silences_ms);
+    page.labelled(
+        "pgctl_peer_longest_silence_seconds",
+        "Longest delay of a lease renewal or its reply from each peer since this agent started.",
+        silences.map(|(peer, ms)| (vec![("peer", snapshot.state.name_of(*peer))], count(*ms) / 1000.0)),
+    );
     if let Some(open) = own.and_then(|(_, report)| report.open_port) {
         page.gauge(
             "pgctl_port_open",

@@ -13,8 +13,10 @@ mod endpoint;
 mod last_known;
 mod metrics;
 mod page;
+mod patroni_bodies;
 mod patroni_metrics;
 mod query;
+mod safety;
 
 #[cfg(test)]
 mod tests;
@@ -23,10 +25,11 @@ pub use checks::{LEASE_MARGIN_PART, PROBE_MAX_AGE};
 pub use endpoint::Endpoint;
 pub use last_known::LastKnown;
 pub use query::{BadParameter, Query};
+pub use safety::{Loss, Safety, assess};
 
 use crate::cluster::ClusterState;
 use crate::ids::{Epoch, NodeId};
-use crate::time::{ClockReading, MonoTime};
+use crate::time::{ClockReading, MonoTime, WallTime};
 use crate::view::{ClusterView, PgObservation};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -89,6 +92,12 @@ pub struct HealthSnapshot {
     pub log_writes: Option<LogWrites>,
     /// The agent's version.
     pub agent_version: String,
+    /// `http.patroni_compatible`.
+    pub patroni_compatible: bool,
+    /// When this snapshot was taken.
+    pub taken: WallTime,
+    /// When the postmaster started, if one is running.
+    pub server_started: Option<WallTime>,
 }
 
 /// One look at the server, and when it was taken.
@@ -129,7 +138,7 @@ pub struct HealthAnswer {
     pub body: String,
 }
 
-/// Asks this port for `/cluster`, `/patroni` and `/history`, and nobody else for anything.
+/// Asks this port for `/cluster`, `/safety` and `/history`, and nobody else for anything.
 const UI: &str = include_str!("ui.html");
 const JSON: &str = "application/json";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -164,7 +173,11 @@ pub fn respond(path: &str, query: &str, snapshot: &HealthSnapshot, now: Instants
 /// Answers one endpoint.
 #[must_use]
 pub fn answer(endpoint: Endpoint, query: &Query, snapshot: &HealthSnapshot, now: Instants) -> HealthAnswer {
+    let as_patroni = query.as_patroni.unwrap_or(snapshot.patroni_compatible);
     match endpoint {
+        Endpoint::History if as_patroni => HealthAnswer::json(200, &patroni_bodies::history(snapshot)),
+        Endpoint::Config if as_patroni => HealthAnswer::json(200, &patroni_bodies::config(snapshot)),
+        Endpoint::Safety => HealthAnswer::json(200, &body::safety(snapshot, now)),
         Endpoint::Cluster => HealthAnswer::json(200, &body::cluster(snapshot, now)),
         Endpoint::History => HealthAnswer::json(200, &body::history(snapshot)),
         Endpoint::Config => HealthAnswer::json(200, &body::settings(snapshot)),
@@ -172,8 +185,9 @@ pub fn answer(endpoint: Endpoint, query: &Query, snapshot: &HealthSnapshot, now:
             status: 200,
             content_type: METRICS,
             body: match query.as_patroni {
-                true => patroni_metrics::text(snapshot, now),
-                false => metrics::text(snapshot, now),
+                Some(true) => patroni_metrics::text(snapshot, now),
+                None if as_patroni => metrics::text(snapshot, now) + &patroni_metrics::text(snapshot, now),
+                Some(false) | None => metrics::text(snapshot, now),
             },
         },
         Endpoint::Ui => HealthAnswer {

@@ -17,10 +17,6 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
         Some(Server::Standby(view)) => (None, Some(view)),
         _ => (None, None),
     };
-    let version: Option<u32> = snapshot.agent_version.split('.').try_fold(0, |all, part| {
-        let part: u32 = part.parse().ok()?;
-        Some(all * 100 + part)
-    });
     let mut tell = |name: &str, help: &str, value: Option<f64>| {
         if let Some(value) = value {
             page.gauge(name, help, value);
@@ -29,8 +25,8 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     let yes = |holds: bool| Some(truth(holds));
     tell(
         "patroni_version",
-        "The agent's version without periods.",
-        version.map(f64::from),
+        "The Patroni version whose API the agent follows, without periods.",
+        Some(super::patroni_bodies::VERSION_NUMBER),
     );
     tell(
         "patroni_postgres_running",
@@ -118,6 +114,45 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
         "patroni_is_paused",
         "1 while automatic failover is paused.",
         yes(state.pause.is_some()),
+    );
+    let seconds = |ms: u64| count(ms) / 1000.0;
+    let ago = |age_ms: u64| seconds(snapshot.taken.0.saturating_sub(age_ms));
+    let millis = |age: std::time::Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+    tell(
+        "patroni_postmaster_start_time",
+        "When the postmaster started, in seconds since 1970.",
+        snapshot.server_started.map(|at| seconds(at.0)),
+    );
+    tell(
+        "patroni_xlog_replayed_timestamp",
+        "Commit time of the last replayed transaction; 0 on a primary.",
+        standby.map_or(Some(0.0), |view| view.replay_age_ms.map(ago)),
+    );
+    let leader = snapshot
+        .raft_leader
+        .and_then(|leader| snapshot.view.reports.get(&leader));
+    tell(
+        "patroni_dcs_last_seen",
+        "When the Raft leader last reported, in seconds since 1970.",
+        leader.map(|(at, _)| ago(millis(now.mono.since(*at)))),
+    );
+    tell(
+        "patroni_failsafe_mode_is_active",
+        "Always 0: there is no failsafe mode.",
+        yes(false),
+    );
+    tell(
+        "patroni_postgres_state",
+        "0 initdb, 4 creating replica, 5 running, 6 starting, 8 start failed, 12 stopped, 14 crashed.",
+        shown.map(|server| match server {
+            Server::Busy { job } if job == "initdb" => 0.0,
+            Server::Busy { .. } => 4.0,
+            Server::Primary(_) | Server::Standby(_) => 5.0,
+            Server::Starting => 6.0,
+            Server::Unusable { .. } => 8.0,
+            Server::NoData | Server::Down => 12.0,
+            Server::Unresponsive { .. } => 14.0,
+        }),
     );
     page.into_text()
 }

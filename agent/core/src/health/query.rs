@@ -12,8 +12,8 @@ pub struct Query {
     pub tags: BTreeMap<String, String>,
     /// `mode=write`: `/readiness` counts a standby's lag by what it has on disk, not by what it has replayed.
     pub by_received: bool,
-    /// `compat=patroni`: `/metrics` has Patroni's names.
-    pub as_patroni: bool,
+    /// `compat=patroni` or `compat=pgctl`: the format of `/metrics`, `/history` and `/config`.
+    pub as_patroni: Option<bool>,
 }
 
 /// A parameter that is not understood.
@@ -62,8 +62,9 @@ impl Query {
                     _ => return Err(bad("expected \"apply\" or \"write\"")),
                 },
                 "compat" => match value.as_str() {
-                    "patroni" => query.as_patroni = true,
-                    _ => return Err(bad("expected \"patroni\"")),
+                    "patroni" => query.as_patroni = Some(true),
+                    "pgctl" => query.as_patroni = Some(false),
+                    _ => return Err(bad("expected \"patroni\" or \"pgctl\"")),
                 },
                 _ => match name.strip_prefix("tag_") {
                     Some(tag) if !tag.is_empty() => {

@@ -19,6 +19,10 @@ pub struct Holder {
     /// When it stops trying if no majority has answered at all.
     give_up: Option<ClockReading>,
     over: bool,
+    /// How long after its deadline the lease can be resumed.
+    suspension: Duration,
+    /// A majority has answered a probe since the last renewal.
+    is_heard: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +39,8 @@ pub struct Renewal {
     pub epoch: Epoch,
     /// Tells the renewals of an epoch apart.
     pub round: u64,
+    /// It asks for no promise, and gives no lease. It only finds out whether the voters' answers arrive.
+    pub is_probe: bool,
 }
 
 /// A holder that got no majority within so many lengths of its lease gives the epoch up. Its renewals may arrive although
@@ -57,6 +63,8 @@ impl Holder {
             renewed: None,
             give_up: None,
             over: false,
+            suspension: Duration::ZERO,
+            is_heard: false,
         }
     }
 
@@ -71,6 +79,23 @@ impl Holder {
         self.lease = lease;
     }
 
+    /// Allows the lease to be resumed for `limit` after its deadline. The server must be frozen meanwhile.
+    pub fn allow_suspension(&mut self, limit: Duration) {
+        self.suspension = limit;
+    }
+
+    /// Whether the deadline has passed, but a majority can still resume the lease.
+    #[must_use]
+    pub fn is_suspended(&self, now: ClockReading) -> bool {
+        let has_passed = |end: Option<ClockReading>| end.is_some_and(|end| now.any_reached(end));
+        !self.over && has_passed(self.deadline) && !has_passed(self.ends_at())
+    }
+
+    /// A voter has pledged to a later epoch. A suspended lease ends, so that the failover gets a fence receipt.
+    pub fn refused(&mut self, now: ClockReading) {
+        self.over |= self.is_suspended(now);
+    }
+
     /// Begins a renewal. `now` must have been read before anything of it is sent. `None` once the lease is over: a
     /// fenced holder must not keep the voters' promises alive. The same holds for one that was never answered by a
     /// majority and has tried for long enough.
@@ -80,13 +105,15 @@ impl Holder {
             return None;
         }
         self.give_up.get_or_insert(now.plus(self.lease * TRY_FOR));
+        // Over a one-way link, renewals would delay the failover without ever resuming the lease.
+        let is_probe = !std::mem::take(&mut self.is_heard) && self.is_suspended(now);
         let round = self.next_round;
         self.next_round += 1;
         self.rounds.insert(
             round,
             Round {
                 sent: now,
-                lease: self.lease,
+                lease: if is_probe { Duration::ZERO } else { self.lease },
                 acks: BTreeSet::new(),
             },
         );
@@ -96,6 +123,7 @@ impl Holder {
         Some(Renewal {
             epoch: self.epoch,
             round,
+            is_probe,
         })
     }
 
@@ -110,6 +138,10 @@ impl Holder {
         };
         found.acks.insert(by);
         if !voters.majority(&found.acks) {
+            return false;
+        }
+        if found.lease.is_zero() {
+            self.is_heard = true;
             return false;
         }
         let sent = match Rule::DeadlineFromTheSending.is_off() {
@@ -160,7 +192,8 @@ impl Holder {
     /// When the lease, or the attempt to get one, ends unless a majority answers; `None` before the first renewal.
     #[must_use]
     pub fn ends_at(&self) -> Option<ClockReading> {
-        self.deadline.or(self.give_up)
+        let resumable = self.deadline.map(|deadline| deadline.plus(self.suspension));
+        resumable.or(self.give_up)
     }
 
     fn check(&mut self, now: ClockReading) {
@@ -211,6 +244,48 @@ mod tests {
         }
         assert!(!holder.valid(at(101)));
         assert_eq!(holder.renew(at(102)), None);
+    }
+
+    /// Its lease has expired at 100 ms, and can be resumed until 600 ms.
+    fn suspended() -> Holder {
+        let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
+        holder.allow_suspension(Duration::from_millis(500));
+        assert!(!renew_with_a_majority(&mut holder, 0).is_probe);
+        assert!(holder.is_suspended(at(100)) && !holder.valid(at(100)) && !holder.is_over(at(100)));
+        holder
+    }
+
+    fn renew_with_a_majority(holder: &mut Holder, ms: u64) -> Renewal {
+        let renewal = holder.renew(at(ms)).expect("the lease is not over");
+        for node in [1, 2] {
+            holder.acknowledged(renewal.round, NodeId(node), &three(), at(ms + 1));
+        }
+        renewal
+    }
+
+    #[test]
+    fn a_suspended_lease_resumes_only_by_a_renewal_after_an_answered_probe() {
+        let mut holder = suspended();
+        assert!(holder.renew(at(200)).is_some_and(|it| it.is_probe));
+        assert!(renew_with_a_majority(&mut holder, 300).is_probe);
+        assert!(!holder.valid(at(301)));
+        assert!(holder.renew(at(310)).is_some_and(|it| !it.is_probe));
+        assert!(
+            renew_with_a_majority(&mut holder, 320).is_probe,
+            "that renewal was lost"
+        );
+        assert!(!renew_with_a_majority(&mut holder, 330).is_probe);
+        assert!(holder.valid(at(429)) && !holder.valid(at(430)));
+    }
+
+    #[test]
+    fn a_suspension_ends_at_its_limit_or_with_a_pledge() {
+        assert!(suspended().is_over(at(600)));
+        let mut holder = suspended();
+        holder.refused(at(50));
+        assert!(holder.valid(at(50)), "one pledge does not end a valid lease");
+        holder.refused(at(150));
+        assert!(holder.is_over(at(150)));
     }
 
     #[test]

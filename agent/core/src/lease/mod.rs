@@ -8,7 +8,7 @@
 //! * **L-2** a voter releases an epoch only when its promise is over, or the holder proved that its server has ended;
 //! * **L-3** a voter that released an epoch never supports it again, also after a restart (the pledge is on disk);
 //! * **L-4** a voter that restarted, and so forgot its promises, releases nothing for the length of a promise;
-//! * **L-5** a lease that has run out is never extended: its holder needs a new epoch;
+//! * **L-5** an expired lease resumes only if its server was frozen meanwhile; otherwise its holder needs a new epoch;
 //! * **L-6** a holder counts on its lease no longer than its guard has confirmed ([`Watch`]), so that the server ends
 //!   with the lease although the agent cannot end it;
 //! * **L-7** former voters are dropped only when all that a holder may still go by was given by the new ones ([`Support`]).

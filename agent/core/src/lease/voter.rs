@@ -24,6 +24,8 @@ struct Promise {
     incarnation: u64,
     at: ClockReading,
     until: ClockReading,
+    /// How long after `at` the voter waits for the holder's agent to restart. Safety does not depend on it.
+    patience: Duration,
 }
 
 /// What a voter answers to a renewal.
@@ -96,6 +98,10 @@ impl Voter {
         {
             return RenewAnswer::Pledged { to: bound.epoch };
         }
+        // A probe of a suspended holder.
+        if promise.is_zero() {
+            return RenewAnswer::Granted;
+        }
         // A shorter promise takes nothing back: the holder may never hear of this one, and go by the one before.
         let until = match Rule::Promise.is_off() {
             true => now.plus(promise / 4),
@@ -106,8 +112,19 @@ impl Voter {
             incarnation,
             at: now,
             until: self.promise.map_or(until, |bound| bound.until.later(until)),
+            patience: Duration::ZERO,
         });
         RenewAnswer::Granted
+    }
+
+    /// The holder's agent is restarting, and its server will be suspended: delays a release until `patience` after its
+    /// last renewal. The next renewal or a fence receipt cancels this.
+    pub fn await_restart(&mut self, epoch: Epoch, incarnation: u64, patience: Duration) {
+        if let Some(promise) = &mut self.promise
+            && (promise.epoch, promise.incarnation) == (epoch, incarnation)
+        {
+            promise.patience = patience;
+        }
     }
 
     /// Takes the holder's proof that its server has ended: what was promised to that incarnation of that epoch, or to
@@ -128,7 +145,7 @@ impl Voter {
         }
         let promised = match self.promise {
             Some(promise) if (promise.epoch, promise.incarnation) > self.fenced => {
-                now.until_all(promise.until)
+                now.until_all(promise.until.later(promise.at.plus(promise.patience)))
             }
             _ => Duration::ZERO,
         };
@@ -197,6 +214,31 @@ mod tests {
             RenewAnswer::Granted
         );
         assert_eq!(voter.bound_for(Epoch(2), at(299)), Duration::from_millis(16));
+    }
+
+    #[test]
+    fn a_probe_binds_nobody() {
+        let mut voter = settled();
+        assert_eq!(
+            voter.renew(Epoch(1), 1, Duration::ZERO, at(200)),
+            RenewAnswer::Granted
+        );
+        assert_eq!(voter, settled());
+    }
+
+    #[test]
+    fn a_restart_is_awaited_until_the_next_renewal() {
+        let mut voter = settled();
+        voter.renew(Epoch(1), 1, PROMISE, at(200));
+        voter.await_restart(Epoch(1), 1, PROMISE * 5);
+        assert_eq!(voter.bound_for(Epoch(2), at(400)), PROMISE * 3);
+        voter.renew(Epoch(1), 2, PROMISE, at(400));
+        voter.await_restart(Epoch(1), 1, PROMISE * 5);
+        assert_eq!(
+            voter.bound_for(Epoch(2), at(400)),
+            PROMISE,
+            "a late announcement changes nothing"
+        );
     }
 
     #[test]

@@ -11,22 +11,66 @@ use std::time::Duration;
 pub struct Watch {
     armed: Option<(Epoch, ClockReading)>,
     fenced: Epoch,
+    /// Until then, an expired lease freezes the server instead of killing it.
+    kill_at: Option<ClockReading>,
+    is_frozen: bool,
 }
 
 impl Watch {
     /// Moves the deadline of `epoch` to `until`; `now` is read after the request has arrived. [`Watch::armed`] says
-    /// whether that was done. A deadline that has passed is never moved: the server that it was for must end first.
-    pub fn arm(&mut self, epoch: Epoch, until: ClockReading, now: ClockReading) {
+    /// whether that was done. A deadline that has passed is moved only while the kill is deferred, and only into the
+    /// future. Returns whether a frozen server may run again.
+    pub fn arm(&mut self, epoch: Epoch, until: ClockReading, now: ClockReading) -> bool {
         let newer = epoch > self.fenced && self.armed.is_none_or(|(armed, _)| epoch >= armed);
-        if newer && self.due(now).is_none() {
-            self.armed = Some((epoch, until));
+        if !newer || self.due(now).is_some() {
+            return false;
         }
+        // An earlier guard may have left the server frozen.
+        let may_be_frozen = self.is_frozen || self.armed.is_none();
+        self.armed = Some((epoch, until));
+        let thaws = may_be_frozen && !now.any_reached(until);
+        self.is_frozen &= !thaws;
+        thaws
+    }
+
+    /// Defers the kill of the server of `epoch` until `kill_at`. A time in the past cancels the deferral.
+    pub fn defer(&mut self, epoch: Epoch, kill_at: ClockReading, now: ClockReading) {
+        if self.armed.is_some_and(|(armed, _)| armed == epoch) && self.due(now).is_none() {
+            self.kill_at = Some(kill_at);
+        }
+    }
+
+    /// Whether the server would be frozen if its lease expired now.
+    #[must_use]
+    pub fn is_deferred(&self, now: ClockReading) -> bool {
+        self.kill_at.is_some_and(|kill_at| !now.any_reached(kill_at))
+    }
+
+    /// Whether the server must be frozen now.
+    #[must_use]
+    pub fn must_freeze(&self, now: ClockReading) -> bool {
+        let has_expired = self.armed.is_some_and(|(_, until)| now.any_reached(until));
+        has_expired && self.is_deferred(now) && !self.is_frozen
+    }
+
+    /// Records the outcome of freezing. A server that could not be frozen is killed.
+    pub fn froze(&mut self, succeeded: bool) {
+        self.is_frozen = succeeded;
+        self.kill_at = self.kill_at.filter(|_| succeeded);
+    }
+
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.is_frozen
     }
 
     /// Takes note that every process of the server of `epoch` has ended, by whoever's hand.
     pub fn ended(&mut self, epoch: Epoch) {
         self.fenced = self.fenced.max(epoch);
         self.armed = self.armed.filter(|(armed, _)| *armed > epoch);
+        if self.armed.is_none() {
+            self.froze(false);
+        }
     }
 
     /// The epoch it is armed for, and its deadline.
@@ -45,13 +89,14 @@ impl Watch {
     #[must_use]
     pub fn due(&self, now: ClockReading) -> Option<Epoch> {
         let (epoch, until) = self.armed?;
-        now.any_reached(until).then_some(epoch)
+        (now.any_reached(until) && !self.is_deferred(now)).then_some(epoch)
     }
 
     /// How long until it must act; `None` while it is not armed.
     #[must_use]
     pub fn wait(&self, now: ClockReading) -> Option<Duration> {
-        self.armed.map(|(_, until)| now.until_any(until))
+        let next = self.kill_at.filter(|_| self.is_frozen);
+        self.armed.map(|(_, until)| now.until_any(next.unwrap_or(until)))
     }
 }
 
@@ -64,6 +109,39 @@ mod tests {
             boot_ns: ms * 1_000_000,
             raw_ns: ms * 1_000_000,
         }
+    }
+
+    /// Frozen at 100 ms, to be killed at 500 ms.
+    fn frozen() -> Watch {
+        let mut watch = Watch::default();
+        watch.arm(Epoch(1), at(100), at(0));
+        watch.defer(Epoch(1), at(500), at(50));
+        assert!(!watch.must_freeze(at(99)) && watch.must_freeze(at(100)));
+        watch.froze(true);
+        watch
+    }
+
+    #[test]
+    fn only_a_valid_lease_thaws_the_server() {
+        let mut watch = frozen();
+        assert!(!watch.arm(Epoch(1), at(200), at(200)) && watch.is_frozen());
+        assert_eq!(
+            (watch.due(at(499)), watch.wait(at(400))),
+            (None, Some(Duration::from_millis(100)))
+        );
+        assert!(watch.arm(Epoch(1), at(400), at(300)) && !watch.is_frozen());
+        assert!(watch.must_freeze(at(400)));
+    }
+
+    #[test]
+    fn a_kill_that_is_due_is_never_deferred_or_undone() {
+        let mut watch = frozen();
+        watch.defer(Epoch(1), at(900), at(500));
+        assert!(!watch.arm(Epoch(1), at(900), at(500)));
+        assert_eq!(watch.due(at(500)), Some(Epoch(1)));
+        let mut watch = frozen();
+        watch.froze(false);
+        assert_eq!(watch.due(at(100)), Some(Epoch(1)));
     }
 
     #[test]

@@ -2,12 +2,17 @@
 
 mod control_file;
 mod lsn;
+mod managed_settings;
 mod position;
 mod server_log;
 mod timeline;
 
+/// The supported major versions.
+pub const SUPPORTED_VERSIONS: std::ops::RangeInclusive<u32> = 13..=18;
+
 pub use control_file::{ControlFile, ControlState};
 pub use lsn::{Lsn, ParseLsnError};
+pub use managed_settings::overrides_setting;
 pub use position::Position;
 pub use server_log::telling_lines;
 pub use timeline::{TimelineHistory, TimelineId, TimelineSwitch};

@@ -135,7 +135,7 @@ impl World {
         }
         for other in 0..self.nodes.len() {
             let it = &self.nodes[other];
-            let by_grant = it.server.writable() && it.server.by_hand.is_none();
+            let by_grant = it.server.writable() && it.halted.is_none() && it.server.by_hand.is_none();
             if other != node && by_grant && !it.unguarded && !unguarded {
                 self.violation(&format!(
                     "two primaries: n{} while n{} is writable",
@@ -247,6 +247,7 @@ impl World {
                 .is_some_and(|(_, until)| !reading.any_reached(until));
             let lapsed = it.server.run == Run::Primary
                 && !it.unguarded
+                && it.halted.is_none()
                 // These have terms of their own.
                 && it.server.by_hand.is_none()
                 && it.server.serves_until.is_none()

@@ -25,6 +25,9 @@ impl World {
         let mutated = Mutant::coordinators_state(self.mutant, &state);
         let knows_lag = self.mutant != Some(Mutant::UnknownLagIsNone);
         let agent = self.agent(node);
+        agent
+            .coordinator
+            .track_contact(id(node), &state, &agent.reports, now);
         let mut view = CoordinatorView {
             me: id(node),
             state: mutated.map_or(Cow::Borrowed(&*state), Cow::Owned),

@@ -197,6 +197,11 @@ impl World {
             valid: without_lease || agent.holder.as_ref().is_some_and(|holder| holder.valid(reading)),
             fenced: agent.fenced,
             unguarded: None,
+            suspended: agent
+                .holder
+                .as_ref()
+                .is_some_and(|holder| holder.is_suspended(reading)),
+            just_resumed: false,
         };
         let holder = state.holder.filter(|holder| *holder != id(node));
         let mut view = NodeView {

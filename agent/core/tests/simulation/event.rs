@@ -145,6 +145,10 @@ pub enum Event {
         epoch: Epoch,
     },
     Raft(RaftEvent),
+    /// The guard's freeze takes effect.
+    Freeze {
+        node: usize,
+    },
     Client,
     Trouble(Trouble),
     Converged,

@@ -25,8 +25,11 @@ impl World {
         let Some(guard) = &mut self.nodes[node].guard else {
             return;
         };
-        guard.arm(epoch, until, reading);
+        let thaws = guard.arm(epoch, until, reading);
         if guard.armed() == Some((epoch, until)) {
+            if thaws {
+                self.continue_server(node);
+            }
             self.guard_looks(node);
             return;
         }
@@ -51,6 +54,8 @@ impl World {
         };
         let Some((_, until)) = guard.armed() else { return };
         match guard.due(reading) {
+            None if guard.must_freeze(reading) => self.freeze_soon(node),
+            None if guard.is_frozen() => self.after(LONGEST_WAIT, Event::Guard { node }),
             Some(_) if self.mutant == Some(Mutant::GuardSleeps) => {}
             Some(epoch) => {
                 let longest = self.plan.settings.timing.fence_ms * MS;

@@ -15,6 +15,8 @@ use agent_core::pg::{Position, TimelineId};
 use agent_core::view::FenceReceipt;
 use std::time::Duration;
 
+const PROBE_EVERY: Duration = Duration::from_millis(50);
+
 impl World {
     /// Takes notice of a newly applied state: a new epoch of this node's own is renewed at once.
     pub fn follow_epoch(&mut self, node: usize) {
@@ -57,14 +59,16 @@ impl World {
         let incarnation = self.nodes[node].life;
         let timing = state.settings.timing;
         let mutant = self.mutant;
-        let agent = self.agent(node);
         if state.epoch != epoch || state.holder != Some(id(node)) {
             return;
         }
-        let mut renewal = None;
+        self.defer_kill(node);
+        let agent = self.agent(node);
+        let (mut renewal, mut is_probe) = (None, false);
         if let Some(holder) = agent.holder.as_mut().filter(|holder| holder.epoch() == epoch) {
             holder.set_lease(timing.lease());
-            renewal = holder.renew(reading).map(|renewal| renewal.round);
+            let next = holder.renew(reading);
+            (renewal, is_probe) = (next.map(|it| it.round), next.is_some_and(|it| it.is_probe));
         }
         if mutant == Some(Mutant::RenewAfterFence) && renewal.is_none() {
             renewal = Some(u64::MAX);
@@ -75,14 +79,19 @@ impl World {
             epoch,
             round,
             incarnation,
-            promise: timing.promise(),
+            promise: if is_probe {
+                Duration::ZERO
+            } else {
+                timing.promise()
+            },
         };
         for voter in state.voters.all() {
             self.send(node, crate::raft::index(voter), msg.clone());
         }
-        let again = self.nodes[node]
-            .clock
-            .until_any(self.now, reading.plus(timing.renew()));
+        let again = self.nodes[node].clock.until_any(
+            self.now,
+            reading.plus(if is_probe { PROBE_EVERY } else { timing.renew() }),
+        );
         self.agent_after(node, again, Timer::Renew { epoch });
     }
 
@@ -137,7 +146,11 @@ impl World {
         let reading = self.reading(node);
         let mutant = self.mutant;
         // An answer to this agent's former life would stand for a renewal of this one, which has the same number.
-        if answer != RenewAnswer::Granted || incarnation != self.nodes[node].life {
+        if incarnation != self.nodes[node].life {
+            return;
+        }
+        self.answer_while_suspended(node, epoch, answer);
+        if answer != RenewAnswer::Granted {
             return;
         }
         let agent = self.agent(node);
@@ -194,7 +207,8 @@ impl World {
     fn deadline_of(&self, node: usize) -> Option<agent_core::time::ClockReading> {
         let agent = self.nodes[node].agent.as_ref()?;
         let holder = agent.holder.as_ref()?;
-        holder.deadline().or(agent.old_deadline).or(holder.ends_at())
+        let deadline = holder.deadline().and(holder.ends_at());
+        deadline.or(agent.old_deadline).or(holder.ends_at())
     }
 
     pub fn on_deadline(&mut self, node: usize) {

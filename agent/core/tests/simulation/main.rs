@@ -37,6 +37,7 @@ mod replication;
 mod reports;
 mod rng;
 mod stonith;
+mod suspension;
 mod tags;
 mod tally;
 mod tasks;
@@ -137,6 +138,12 @@ fn one_seed_that_was_asked_for() {
     let outcome = world.run();
     eprintln!("{outcome:?}");
     assert_eq!(outcome.violation, None);
+}
+
+/// An operator switches back to a primary that a rolling restart has just replaced.
+#[test]
+fn a_restart_ends_if_its_node_is_the_primary_again() {
+    assert_eq!(run(30_762, None).violation, None);
 }
 
 #[test]

@@ -38,6 +38,10 @@ pub enum Mutant {
     NoPledgeRepair,
     RuleReplacedAtBegin,
     GuardSleeps,
+    /// An answer to a probe, which binds no voter, resumes the server.
+    ThawedByAProbe,
+    /// A server that could not be frozen is not killed either.
+    FailedFreezeIgnored,
     /// Rules and pledges go by nodes: a copy stands for what the data before it had acknowledged.
     DataGoByTheirNode,
     /// A server that was promoted by hand tells positions, on a timeline that counts like any other.
@@ -73,7 +77,7 @@ impl Mutant {
 
     /// Those that must be caught by trouble that leaves disks, timelines and addresses alone. They meet no other: it would
     /// only make what shows them rarer.
-    pub const PLAIN: [Mutant; 28] = [
+    pub const PLAIN: [Mutant; 30] = [
         Mutant::PromiseAsShortAsLease,
         Mutant::PromiseTakenBack,
         Mutant::DeadlineFromTheAnswer,
@@ -102,6 +106,8 @@ impl Mutant {
         Mutant::NoPledgeRepair,
         Mutant::RuleReplacedAtBegin,
         Mutant::GuardSleeps,
+        Mutant::ThawedByAProbe,
+        Mutant::FailedFreezeIgnored,
     ];
 
     /// Those that must be caught where what evidence rests on is lost or changed.

@@ -94,5 +94,7 @@ pub struct Node {
     pub lag_until: Time,
     /// The process that ends the server at the lease's end; `None` where the run has no guards.
     pub guard: Option<Watch>,
+    /// The guard has frozen the server. Holds the server's events until it continues.
+    pub halted: Option<Vec<Event>>,
     pub server: Server,
 }

@@ -31,7 +31,7 @@ impl World {
             (Run::Stopping, _) => Server::Unresponsive {
                 why: "it is shutting down".to_owned(),
             },
-            _ if server.hung_until > self.now => Server::Unresponsive {
+            _ if server.hung_until > self.now || self.nodes[node].halted.is_some() => Server::Unresponsive {
                 why: "no answer".to_owned(),
             },
             (Run::Standby, Some(data)) => Server::Standby(StandbyView {

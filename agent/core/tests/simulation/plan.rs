@@ -208,6 +208,8 @@ pub struct Plan {
     pub pause: Time,
     /// Each node has a guard, which works although its agent does not.
     pub guards: bool,
+    /// Guards freeze a server before they kill it.
+    pub suspends: bool,
     /// Machines on which nothing takes long.
     pub quick: bool,
     /// How often a change of epoch draws a fault upon itself, per thousand.
@@ -299,6 +301,7 @@ impl Plan {
             pause: *rng.pick(&[150, 400, 1_000, 2_000]) * MS,
             at_grants: *rng.pick(&[0, 300, 900]),
             guards: rng.chance(600),
+            suspends: matches!(mutant, Some(Mutant::ThawedByAProbe | Mutant::FailedFreezeIgnored)),
             quick: rng.chance(300),
             raw_ppm: (0..nodes).map(|_| *rng.pick(&[-1_000, 0, 1_000])).collect(),
             commit_every: *rng.pick(&[10, 25, 60]) * MS,
@@ -320,6 +323,7 @@ impl Plan {
     /// have none of them, so the seeds that catch the mutants stay valid.
     pub fn extend(&mut self, seed: u64) {
         let mut rng = Rng::new(!seed);
+        self.suspends = !seed.is_multiple_of(4);
         self.draw_tags(&mut rng);
         if rng.chance(400) {
             self.replay_lag.fill_with(|| *rng.pick(&[0, 50, 400, 1_500]) * MS);
@@ -350,6 +354,7 @@ impl Plan {
             horizon: 0,
             pause: 0,
             guards: true,
+            suspends: true,
             quick: false,
             at_grants: 0,
             raw_ppm: vec![0; nodes],

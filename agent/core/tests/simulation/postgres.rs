@@ -325,6 +325,7 @@ impl World {
         server.serves_until = None;
         server.hung_until = 0;
         self.nodes[node].unguarded = false;
+        self.continue_server(node);
         self.note(|| format!("n{} server dead", node + 1));
     }
 
@@ -451,7 +452,7 @@ impl World {
     /// Writes one commit; its session waits as long as it has to.
     pub fn commit(&mut self, node: usize, size: u64, who: Who) -> Option<Place> {
         let now = self.now;
-        if self.nodes[node].suspended {
+        if self.nodes[node].suspended || self.nodes[node].halted.is_some() {
             return None;
         }
         let server = &mut self.nodes[node].server;

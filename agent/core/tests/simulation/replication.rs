@@ -104,6 +104,7 @@ impl World {
             // Its slot is still in use by the connection before.
             || up.senders.iter().any(|sender| sender.node == node)
             || self.nodes[upstream].suspended
+            || self.nodes[upstream].halted.is_some()
             || !self.net.reaches(node, upstream, now)
         {
             return;

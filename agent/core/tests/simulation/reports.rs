@@ -60,6 +60,7 @@ impl World {
             archive: self.archive_report(node).filter(|_| data),
             level: if it.old { 0 } else { FEATURE_LEVEL },
             open_port: None,
+            silences_ms: Vec::new(),
             progress: self.rotation_progress(node),
             work: Vec::new(),
         }

@@ -113,6 +113,7 @@ impl World {
                 unending_until: 0,
                 lag_until: 0,
                 guard: plan.guards.then(Watch::default),
+                halted: None,
                 server: Server::new(),
             })
             .collect();
@@ -285,6 +286,11 @@ impl World {
             Event::Wal { to, .. } | Event::Flushed { to, .. } if self.nodes[*to].suspended => {
                 return self.nodes[*to].kept.push(event);
             }
+            Event::Server { node, .. } | Event::Wal { to: node, .. } | Event::Flushed { to: node, .. } => {
+                if let Some(held) = &mut self.nodes[*node].halted {
+                    return held.push(event);
+                }
+            }
             _ => {}
         }
         match event {
@@ -319,6 +325,7 @@ impl World {
                 self.on_raft(event);
             }
             Event::Guard { node } => self.guard_looks(node),
+            Event::Freeze { node } => self.guard_freezes(node),
             Event::Guarded { node, epoch } => self.guard_has_ended(node, epoch),
             Event::Client => self.on_client(),
             Event::Trouble(trouble) => self.on_trouble(trouble),

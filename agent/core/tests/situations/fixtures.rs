@@ -242,6 +242,8 @@ pub fn node_view(me: NodeId, state: &ClusterState, mut pg: PgObservation) -> Nod
         now: NOW,
         pledge: state.epoch,
         lease: LeaseView {
+            suspended: false,
+            just_resumed: false,
             epoch: if state.holder == Some(me) {
                 state.epoch
             } else {
@@ -285,6 +287,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
         archive: None,
         level: 0,
         open_port: None,
+        silences_ms: Vec::new(),
         progress: None,
         work: Vec::new(),
     }

@@ -11,7 +11,7 @@ mod process;
 mod wire;
 
 pub use keeper::{Guard, GuardProgram, receive, send};
-pub use process::{Duties, GuardError, run};
+pub use process::{Duties, Freezer, GuardError, run};
 pub use wire::{Frame, LENGTH};
 
 use socket2::{Domain, SockAddr, Socket, Type};

@@ -39,6 +39,19 @@ pub struct Duties {
     pub look_up: Box<dyn Fn() -> usize>,
     /// Ends them.
     pub kill: Kill,
+    pub freezer: Box<dyn Freezer>,
+}
+
+/// Suspends the server's processes, without touching a disk.
+pub trait Freezer {
+    /// Whether freezing can be expected to work.
+    fn is_available(&self) -> bool;
+    /// After `Ok`, no process of the server runs any code of its own.
+    ///
+    /// # Errors
+    /// If that is not certain.
+    fn freeze(&self) -> Result<(), String>;
+    fn thaw(&self);
 }
 
 /// Why a guard could not begin.
@@ -130,6 +143,7 @@ struct Guard<'a> {
 impl Guard<'_> {
     /// One round; says whether there is to be another.
     fn turn(&mut self) -> bool {
+        self.freeze_if_due();
         let due = self.watch.due((self.duties.now)());
         let pausing = self.vain.is_some_and(|(since, pause)| since.elapsed() < pause);
         if let Some(epoch) = due.filter(|_| !pausing) {
@@ -194,15 +208,67 @@ impl Guard<'_> {
             }
             let now = (self.duties.now)();
             match frame {
-                Frame::Arm { epoch, until } => self.watch.arm(epoch, until, now),
+                Frame::Arm { epoch, until } => {
+                    let was_frozen = self.watch.is_frozen();
+                    if self.watch.arm(epoch, until, now) {
+                        self.duties.freezer.thaw();
+                        if was_frozen {
+                            self.log.say(
+                                Level::INFO,
+                                format!("lease of epoch {epoch} was renewed: resumed the server"),
+                            );
+                        }
+                    }
+                }
+                Frame::Defer { epoch, kill_at }
+                    if now.any_reached(kill_at) || self.duties.freezer.is_available() =>
+                {
+                    self.watch.defer(epoch, kill_at, now);
+                }
                 Frame::Disarm { epoch } => {
                     self.vain = None;
+                    let was_frozen = self.watch.is_frozen();
                     self.watch.ended(epoch);
+                    // What remains of a server that was shut down answers no client, and may finish.
+                    if was_frozen && !self.watch.is_frozen() {
+                        self.duties.freezer.thaw();
+                    }
                 }
                 _ => {}
             }
+            self.freeze_if_due();
+            let reply = match (frame, self.watch.armed()) {
+                (Frame::Defer { .. }, Some((epoch, _))) if self.watch.is_deferred(now) => Frame::Deferred {
+                    epoch,
+                    is_frozen: self.watch.is_frozen(),
+                },
+                _ => self.tell(),
+            };
             // An agent that does not read finds out by itself.
-            let _ = agent.send(&self.tell().encode());
+            let _ = agent.send(&reply.encode());
+        }
+    }
+
+    fn freeze_if_due(&mut self) {
+        if self.watch.must_freeze((self.duties.now)()) {
+            let frozen = self.duties.freezer.freeze();
+            self.watch.froze(frozen.is_ok());
+            if let Some((epoch, _)) = self.watch.armed().filter(|_| frozen.is_ok()) {
+                for agent in &self.agents {
+                    let _ = agent.send(
+                        &Frame::Deferred {
+                            epoch,
+                            is_frozen: true,
+                        }
+                        .encode(),
+                    );
+                }
+            }
+            let line = match frozen {
+                Ok(()) => "lease expired: suspended the server".to_owned(),
+                Err(why) => format!("lease expired, and the server could not be suspended: {why}"),
+            };
+            self.log.say(Level::WARN, line);
         }
     }
 

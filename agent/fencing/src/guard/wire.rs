@@ -23,6 +23,10 @@ pub enum Frame {
     Armed { epoch: Epoch, until: ClockReading },
     /// From the guard: nothing is armed. It has ended the server of `fenced`, and of every epoch before; 0 if none.
     Idle { fenced: Epoch },
+    /// From the agent: at the deadline, freeze the server, and kill it only at `kill_at`. An older guard reads it as `Ask`.
+    Defer { epoch: Epoch, kill_at: ClockReading },
+    /// From the guard, only after a `Defer`: the kill is deferred.
+    Deferred { epoch: Epoch, is_frozen: bool },
 }
 
 impl Frame {
@@ -37,6 +41,8 @@ impl Frame {
             Frame::Retire => (4, Epoch(0), none),
             Frame::Armed { epoch, until } => (5, epoch, until),
             Frame::Idle { fenced } => (6, fenced, none),
+            Frame::Defer { epoch, kill_at } => (1, epoch, kill_at),
+            Frame::Deferred { epoch, is_frozen } => (7 + u32::from(is_frozen), epoch, none),
         };
         let mut bytes = [0; LENGTH];
         bytes[..4].copy_from_slice(&VERSION.to_le_bytes());
@@ -59,12 +65,20 @@ impl Frame {
             raw_ns: word(24),
         };
         match (half(0), half(4)) {
-            (VERSION, 1) => Some(Frame::Ask),
+            (VERSION, 1) if epoch == Epoch(0) => Some(Frame::Ask),
+            (VERSION, 1) => Some(Frame::Defer {
+                epoch,
+                kill_at: until,
+            }),
             (VERSION, 2) => Some(Frame::Arm { epoch, until }),
             (VERSION, 3) => Some(Frame::Disarm { epoch }),
             (VERSION, 4) => Some(Frame::Retire),
             (VERSION, 5) => Some(Frame::Armed { epoch, until }),
             (VERSION, 6) => Some(Frame::Idle { fenced: epoch }),
+            (VERSION, kind @ (7 | 8)) => Some(Frame::Deferred {
+                epoch,
+                is_frozen: kind == 8,
+            }),
             _ => None,
         }
     }
@@ -89,6 +103,18 @@ mod tests {
             Frame::Retire,
             Frame::Armed { epoch, until },
             Frame::Idle { fenced: epoch },
+            Frame::Defer {
+                epoch,
+                kill_at: until,
+            },
+            Frame::Deferred {
+                epoch,
+                is_frozen: false,
+            },
+            Frame::Deferred {
+                epoch,
+                is_frozen: true,
+            },
         ] {
             assert_eq!(Frame::decode(&frame.encode()), Some(frame));
         }

@@ -167,6 +167,13 @@ impl Expressions<'_> {
             .compare(libc::NFT_CMP_NEQ, &[0])
     }
 
+    /// `tcp flags ! syn`, after a test of the protocol.
+    pub(super) fn continues_connection(&mut self) -> &mut Self {
+        self.load(TRANSPORT, 13, 1)
+            .mask(&[SYN], &[0])
+            .compare(libc::NFT_CMP_EQ, &[0])
+    }
+
     /// `fib daddr type local`
     pub(super) fn is_for_this_host(&mut self) -> &mut Self {
         self.add("fib", |m| {

@@ -63,7 +63,13 @@ impl Gate {
         let mut gate = Gate::new(place, clock)?;
         match gate.look()? {
             None => gate.make(false)?,
-            Some(found) if found.ours => gate.take_over(found.flags)?,
+            Some(found) if found.ours => {
+                gate.take_over(found.flags)?;
+                match gate.batch(Place::add_suspension) {
+                    Ok(()) | Err(Errno::EEXIST) => {}
+                    Err(cause) => return Err(gate.refused(cause)),
+                }
+            }
             Some(_) => {
                 gate.armed = true;
                 gate.make(true)?;
@@ -156,6 +162,15 @@ impl Gate {
             return Ok(());
         }
         Err(KernelLeaseError::TooSlow)
+    }
+
+    /// Until `until`, an expired lease drops packets instead of resetting their connections.
+    ///
+    /// # Errors
+    /// The kernel's error. Connections are then reset.
+    pub fn keep_connections(&mut self, until: ClockReading) -> Result<(), KernelLeaseError> {
+        let milliseconds = u64::try_from((self.clock)().until_any(until).as_millis()).unwrap_or(0);
+        self.change(|place, m| place.keep_connections(m, milliseconds))
     }
 
     /// Does all that opening does to the kernel, without arming.

@@ -64,6 +64,8 @@ struct Order {
     number: u64,
     epoch: Epoch,
     wanted: Wanted,
+    /// See [`Gate::keep_connections`].
+    keep_until: Option<ClockReading>,
 }
 
 impl Order {
@@ -95,6 +97,7 @@ impl KernelLease {
                 number: 0,
                 epoch: Epoch(0),
                 wanted: state,
+                keep_until: None,
             }),
             wake: Condvar::new(),
             standing: watch::channel(Standing {
@@ -125,6 +128,29 @@ impl KernelLease {
         drop(order);
         self.shared.wake.notify_one();
         number
+    }
+
+    /// See [`Gate::keep_connections`]. Returns the number of the order, without waiting.
+    pub fn keep_connections(&self, until: ClockReading) -> u64 {
+        let mut order = self.shared.lock();
+        order.keep_until = Some(until);
+        order.number += 1;
+        self.shared.wake.notify_one();
+        order.number
+    }
+
+    /// Call it before killing the server. The replies that were held back are then turned into resets when its sockets
+    /// close, instead of reaching the clients after a failover. Blocks briefly.
+    pub fn reset_connections(&self) {
+        let never = ClockReading::default();
+        let latest = *self.shared.lock();
+        if latest.keep_until == Some(never) && self.standing().order == latest.number {
+            return;
+        }
+        let (order, began) = (self.keep_connections(never), Instant::now());
+        while self.standing().order < order && began.elapsed() < PAUSE {
+            std::thread::sleep(Duration::from_micros(200));
+        }
     }
 
     /// Waits until that order, or a later one, was carried out: before a promotion, that the gate is armed and open. Has no
@@ -159,12 +185,18 @@ impl Shared {
 
     fn run(&self, mut gate: Gate) {
         agent_ports::hardening::run_this_thread_first();
-        let mut done = 0;
+        let (mut done, mut kept_until) = (0, None);
         loop {
             let order = self.next_order(done);
             let began = Instant::now();
             let outcome = carry_out(&mut gate, order.wanted);
             let took = began.elapsed();
+            if std::mem::replace(&mut kept_until, order.keep_until) != order.keep_until
+                && let Some(until) = kept_until
+                && let Err(error) = gate.keep_connections(until)
+            {
+                tracing::warn!(%error, "could not protect client connections during a suspension");
+            }
             let failed = !matches!(outcome, Ok(()) | Err(KernelLeaseError::TooLate));
             self.standing.send_modify(|standing| {
                 let trouble = outcome.err();
@@ -263,6 +295,7 @@ mod tests {
                 number: 7,
                 epoch: Epoch(epoch),
                 wanted,
+                keep_until: None,
             };
             order.take(Epoch(new_epoch), new_wanted);
             assert_eq!(order.number == 8, taken, "{situation}");

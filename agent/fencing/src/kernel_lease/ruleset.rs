@@ -7,13 +7,17 @@
 //! map lease  { type inet_service : verdict; }            # the port : jump turn_a, or turn_b
 //! set until_a, until_b { type inet_service; flags timeout; }   # the port, while the kernel's timer runs
 //! chain turn_a { tcp dport @until_a accept; tcp sport @until_a accept; }      # and turn_b
+//! set suspended { type inet_service; flags timeout; }    # the port, while an expired lease may resume
+//! chain held_requests { tcp dport != @armed accept; tcp dport vmap @lease; tcp flags rst accept; drop }   # and held_replies
 //! chain requests {
+//!     tcp dport @suspended tcp flags ! syn jump held_requests
 //!     tcp dport != @armed accept
 //!     tcp dport vmap @lease
 //!     tcp flags rst accept
 //!     counter reject with tcp reset
 //! }
 //! chain replies {
+//!     tcp sport @suspended tcp flags ! syn jump held_replies
 //!     tcp sport != @armed accept
 //!     tcp sport vmap @lease
 //!     tcp flags rst accept
@@ -35,6 +39,7 @@ pub(super) const COMMENT: &str = "pgctl kernel lease, layout 1";
 
 const ARMED: &str = "armed";
 const LEASE: &str = "lease";
+const SUSPENDED: &str = "suspended";
 const CREATE: i32 = libc::NLM_F_CREATE;
 /// Fails where it is there already.
 const CREATE_NEW: i32 = libc::NLM_F_CREATE | libc::NLM_F_EXCL;
@@ -116,6 +121,40 @@ impl Place {
                     e.own_address_is(port, address);
                 }
                 e.port_is(port, self.port).jump(target);
+            });
+        }
+        self.add_suspension(m);
+    }
+
+    /// Adds the rules that drop packets instead of resetting their connections. A released agent's table lacks them.
+    pub(super) fn add_suspension(&self, m: &mut Messages) {
+        self.set(m, 5, SUSPENDED, libc::NFT_SET_TIMEOUT as u32, false);
+        for (chain, held, port) in [
+            ("requests", "held_requests", Port::Destination),
+            ("replies", "held_replies", Port::Source),
+        ] {
+            self.chain(m, held, None);
+            self.rule(m, held, None, |e| e.port_not_in(port, ARMED).accept());
+            self.rule(m, held, None, |e| {
+                e.verdict_by_port(port, LEASE);
+            });
+            self.rule(m, held, None, |e| e.is_reset().accept());
+            self.rule(m, held, None, |e| e.discard());
+            self.rule_with(m, 0, chain, None, |e| {
+                e.port_in(port, SUSPENDED).continues_connection().jump(held)
+            });
+        }
+    }
+
+    /// For the next `milliseconds`, an expired lease resets no connection.
+    pub(super) fn keep_connections(&self, m: &mut Messages, milliseconds: u64) {
+        m.change(message::DELSETELEM, 0, |m| {
+            m.text(nf::NFTA_SET_ELEM_LIST_TABLE, &self.table);
+            m.text(nf::NFTA_SET_ELEM_LIST_SET, SUSPENDED);
+        });
+        if milliseconds > 0 {
+            self.element(m, message::NEWSETELEM, CREATE_NEW, SUSPENDED, |m| {
+                m.long_number(nf::NFTA_SET_ELEM_TIMEOUT, milliseconds);
             });
         }
     }
@@ -223,7 +262,19 @@ impl Place {
     }
 
     fn rule(&self, m: &mut Messages, chain: &str, why: Option<&str>, fill: impl FnOnce(&mut Expressions)) {
-        m.change(message::NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, |m| {
+        self.rule_with(m, libc::NLM_F_APPEND, chain, why, fill);
+    }
+
+    /// Without `NLM_F_APPEND`, the rule becomes the first of its chain.
+    fn rule_with(
+        &self,
+        m: &mut Messages,
+        flags: i32,
+        chain: &str,
+        why: Option<&str>,
+        fill: impl FnOnce(&mut Expressions),
+    ) {
+        m.change(message::NEWRULE, libc::NLM_F_CREATE | flags, |m| {
             m.text(nf::NFTA_RULE_TABLE, &self.table);
             m.text(nf::NFTA_RULE_CHAIN, chain);
             m.nest(nf::NFTA_RULE_EXPRESSIONS, |m| fill(&mut Expressions(m)));

@@ -38,6 +38,8 @@ impl Instance {
             new_tablespaces: fresh.as_deref() == Some("t"),
             system_id: control.file.system_id,
             segment_bytes: control.segment_size,
+            checksums: control.file.checksums,
+            min_recovery: control.file.min_recovery,
             server_version: self.version_num(),
             standby: standby.as_deref() != Some("f"),
         })

@@ -102,7 +102,7 @@ impl Instance {
     async fn mappings(&self, from: &Upstream) -> Result<Vec<String>, PgError> {
         let mut mappings = Vec::new();
         for location in self.tablespaces_of(from).await? {
-            let place = self.place_tablespace(Path::new(&location))?;
+            let place = self.place_tablespace(Path::new(&location), false)?;
             let escaped = |path: &str| path.replace('=', r"\=");
             mappings.push(format!(
                 "--tablespace-mapping={}={}",

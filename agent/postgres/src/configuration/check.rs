@@ -41,6 +41,7 @@ impl Instance {
             parameters: settings.parameters.clone(),
             hba: settings.hba.clone(),
             environment_file: None,
+            initdb_options: Vec::new(),
             ..self.config().clone()
         };
         let mut refused = refused_settings(&config)?;

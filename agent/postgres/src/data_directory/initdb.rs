@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// The ending of a data directory in the making. Nothing of value ever lies under that name: what is found there is
 /// left of an attempt that did not end, and is removed.
-const UNFINISHED: &str = ".pgctl-new";
+pub(super) const UNFINISHED: &str = ".pgctl-new";
 /// The locale that sorts the same on every machine and knows all of Unicode, and the one that is everywhere.
 const LOCALES: [&str; 2] = ["C.UTF-8", "C"];
 
@@ -48,14 +48,19 @@ impl Instance {
                 .old_server()
                 .map(|old| old.initdb.as_slice())
                 .unwrap_or_default();
-            let program = like_the_old.iter().fold(program, Program::arg);
+            let options = &self.config().initdb_options;
+            let program = like_the_old.iter().chain(options).fold(program, Program::arg);
             match self.run(program, |_| false).await {
                 Ok(_) => {
                     // So that its control file has the operator's limits instead of the defaults.
                     self.record_limits(&place, &self.config().parameters).await?;
                     self.finish(&place)?;
                 }
-                Err(PgError::Program { said, .. }) if said.contains("invalid locale") => continue,
+                Err(PgError::Program { said, .. })
+                    if said.contains("invalid locale") && said.contains(locale) =>
+                {
+                    continue;
+                }
                 Err(error) => return Err(error),
             }
             return Ok(self.existing_control()?.file.system_id);

@@ -1,7 +1,8 @@
 //! A data directory out of a repository.
 
+use crate::data_directory::initdb::UNFINISHED;
 use crate::{Instance, PgError};
-use agent_ports::PlaceTablespace;
+use agent_ports::{PlaceTablespace, RestorePlace};
 use std::future::Future;
 use std::path::PathBuf;
 
@@ -13,16 +14,36 @@ const LEFT_OUT: [&str; 4] = [
     "pgctl.pass",
 ];
 
+/// The `repository` crate keeps this file in the directory until the restore is complete.
+const RESTORING: &str = "pgctl.restoring";
+
 impl Instance {
+    fn interrupted_restore(&self) -> Option<PathBuf> {
+        let place = self.config().beside(UNFINISHED);
+        (place.join(RESTORING).is_file() && !place.join("global/pg_control").exists()).then_some(place)
+    }
+
+    /// The data directory that was set aside last, with its suffix.
+    fn newest_aside(&self) -> Option<(PathBuf, String)> {
+        let siblings = std::fs::read_dir(self.config().data_dir.parent()?)
+            .ok()?
+            .flatten();
+        let aside = siblings.filter_map(|entry| {
+            let suffix = self.ending_of(&entry.path())?;
+            let time = [".diverged-", ".before-restore-"]
+                .iter()
+                .find_map(|kind| suffix.strip_prefix(kind))?;
+            Some((time.to_owned(), entry.path(), suffix))
+        });
+        aside.max().map(|(_, path, suffix)| (path, suffix))
+    }
+
     /// Has `fill` write the files of a backup into a folder, and those of its tablespaces where it is told to, and makes that
-    /// the data directory once it is complete. What had come until a failure is removed at the next try.
+    /// the data directory once it is complete. The next call continues an interrupted restore.
     ///
     /// # Errors
     /// If the data directory is not empty, a server or another job uses it, or `fill` fails.
-    pub async fn take_restored<F>(
-        &self,
-        fill: impl FnOnce(PathBuf, PlaceTablespace) -> F + Send,
-    ) -> Result<(), PgError>
+    pub async fn take_restored<F>(&self, fill: impl FnOnce(RestorePlace) -> F + Send) -> Result<(), PgError>
     where
         F: Future<Output = Result<(), String>> + Send,
     {
@@ -32,26 +53,35 @@ impl Instance {
 
     async fn take_restored_unnoted<F>(
         &self,
-        fill: impl FnOnce(PathBuf, PlaceTablespace) -> F + Send,
+        fill: impl FnOnce(RestorePlace) -> F + Send,
     ) -> Result<(), PgError>
     where
         F: Future<Output = Result<(), String>> + Send,
     {
         let _claim = self.claim("restore a backup", "restore")?;
         self.require_absent()?;
-        let place = self.unfinished_place()?;
+        let interrupted = self.interrupted_restore();
+        let resumes = interrupted.is_some();
+        let place = match interrupted {
+            Some(place) => place,
+            None => self.unfinished_place()?,
+        };
         let instance = self.clone();
         let place_tablespace: PlaceTablespace = Box::new(move |location| {
             instance
-                .place_tablespace(location)
+                .place_tablespace(location, resumes)
                 .map_err(|error| error.to_string())
         });
-        fill(place.clone(), place_tablespace)
-            .await
-            .map_err(|why| PgError::Unusable {
-                path: place.clone(),
-                why: format!("could not restore the backup: {why}"),
-            })?;
+        fill(RestorePlace {
+            into: place.clone(),
+            place_tablespace,
+            previous: self.newest_aside(),
+        })
+        .await
+        .map_err(|why| PgError::Unusable {
+            path: place.clone(),
+            why: format!("could not restore the backup: {why}"),
+        })?;
         let instance = self.clone();
         let finishing = tokio::task::spawn_blocking(move || {
             for name in LEFT_OUT {

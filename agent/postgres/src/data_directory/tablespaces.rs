@@ -199,11 +199,11 @@ impl Instance {
     }
 
     /// Where a copy puts a tablespace that is at `location` on the server that it is a copy of: an empty folder in this
-    /// node's own directory for it, which is made if it is not there.
+    /// node's own directory for it, which is made if it is not there. With `resume`, an existing copy keeps its files.
     ///
     /// # Errors
     /// When a server's data are there already, or the folder cannot be made.
-    pub(crate) fn place_tablespace(&self, location: &Path) -> Result<PathBuf, PgError> {
+    pub(crate) fn place_tablespace(&self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
         let location: PathBuf = location.components().collect();
         let home = self.config().tablespace_map.get(&location).unwrap_or(&location);
         if let Some(folder) = server_folder(home, self.major())? {
@@ -235,6 +235,9 @@ impl Instance {
             });
         }
         let copy = home.join(self.incoming());
+        if resume && copy.is_dir() && !copy.is_symlink() {
+            return Ok(copy);
+        }
         remove_tree(&copy)?;
         os_account::managed::at_untrusted_location(&copy, || os_account::managed::create_dir(&copy, 0o700))
             .map_err(PgError::file("create", &copy))?;

@@ -444,6 +444,17 @@ fn lists(place: &Path) -> String {
         return String::new();
     };
     let mut told = String::new();
+    // A failure to restore the schema is explained only in the log of that database.
+    for log in entries(newest.join("log")) {
+        let text = os_account::read_log(&log, 0).unwrap_or_default();
+        let errors = text.lines().filter(|line| {
+            line.starts_with("pg_restore: error:") || line.starts_with("pg_restore: from TOC")
+        });
+        for line in errors.take(FOUND) {
+            told.push_str(" | ");
+            told.push_str(line.trim());
+        }
+    }
     for list in entries(newest).filter(|path| path.extension().is_some_and(|ending| ending == "txt")) {
         let text = os_account::read_log(&list, 0).unwrap_or_default();
         for line in text.lines().filter(|line| !line.trim().is_empty()).take(FOUND) {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 /// The major versions whose control file and behaviour are known here.
-pub const SUPPORTED: std::ops::RangeInclusive<u32> = 13..=18;
+pub const SUPPORTED: std::ops::RangeInclusive<u32> = agent_core::pg::SUPPORTED_VERSIONS;
 
 /// Where distributions put the server's programs: a folder per major version between the two parts.
 const PLACES: [(&str, &str); 3] = [
@@ -30,7 +30,14 @@ impl Binaries {
             .iter()
             .filter_map(|dir| Binaries::inspect(dir))
             .collect();
-        found.retain(|binaries| SUPPORTED.contains(&binaries.major()));
+        let is_supported = |binaries: &Binaries| SUPPORTED.contains(&binaries.major());
+        if let Some(only) = found.first().filter(|_| !found.iter().any(is_supported)) {
+            return Err(PgError::UnsupportedVersion {
+                bin_dir: only.dir.clone(),
+                major: only.major(),
+            });
+        }
+        found.retain(is_supported);
         found.sort_by_key(|binaries| binaries.version_num);
         let matching = found
             .iter()

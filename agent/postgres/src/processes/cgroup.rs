@@ -42,6 +42,10 @@ impl Cgroup {
     /// The file that a process writes `0` to in order to enter; the group is made if it is not there.
     pub fn entrance(&self) -> Option<File> {
         std::fs::create_dir_all(&self.dir).ok()?;
+        // A server that was killed while frozen may have left the group so.
+        if self.members().is_ok_and(|members| members.is_empty()) {
+            let _ = self.set_frozen(false);
+        }
         OpenOptions::new()
             .write(true)
             .open(self.dir.join("cgroup.procs"))
@@ -51,6 +55,11 @@ impl Cgroup {
     /// Sends SIGKILL to every process in the group, forks under way included.
     pub fn kill(&self) -> std::io::Result<()> {
         std::fs::write(self.dir.join("cgroup.kill"), "1")
+    }
+
+    /// Stops or continues every process in the group. A frozen process runs no code of its own, but can be killed.
+    pub fn set_frozen(&self, is_frozen: bool) -> std::io::Result<()> {
+        std::fs::write(self.dir.join("cgroup.freeze"), if is_frozen { "1" } else { "0" })
     }
 
     /// The processes in the group; none where the group is gone, for only an empty one can be removed.

@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Ends every process of an instance. Synchronous, without tokio and without the disk, for the lease thread.
 #[derive(Clone, Debug)]
 pub struct TreeKiller {
-    target: Arc<KillTarget>,
+    pub(super) target: Arc<KillTarget>,
 }
 
 /// What [`TreeKiller::kill`] has ended.

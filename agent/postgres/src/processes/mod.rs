@@ -4,6 +4,7 @@ pub(crate) mod account;
 pub(crate) mod binaries;
 pub(crate) mod binary_updates;
 pub(crate) mod cgroup;
+mod freeze;
 pub(crate) mod identity;
 pub(crate) mod kill;
 pub(crate) mod pidfd;

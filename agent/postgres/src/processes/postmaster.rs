@@ -336,7 +336,7 @@ impl Instance {
     }
 
     /// The server's logs, with their sizes, the newest first.
-    fn logs(&self) -> Vec<(PathBuf, u64)> {
+    pub(crate) fn logs(&self) -> Vec<(PathBuf, u64)> {
         let entries = std::fs::read_dir(self.config().beside(".log"))
             .into_iter()
             .flatten()

@@ -28,6 +28,21 @@ impl FolderId {
     }
 }
 
+/// When a process started.
+#[must_use]
+pub fn process_start_time(pid: i32) -> Option<agent_core::time::WallTime> {
+    /// Linux reports times in hundredths of a second, whatever the kernel's own tick is.
+    const MS_PER_TICK: u64 = 10;
+    let since_boot = Process::read(pid)?.started * MS_PER_TICK;
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    let boot: u64 = stat
+        .lines()
+        .find_map(|line| line.strip_prefix("btime "))?
+        .parse()
+        .ok()?;
+    Some(agent_core::time::WallTime(boot * 1000 + since_boot))
+}
+
 /// The ids of everything that runs, waits or has ended and was not reaped.
 pub fn pids() -> io::Result<Vec<i32>> {
     let mut pids = Vec::new();

@@ -2,6 +2,7 @@
 
 pub(crate) mod clients;
 pub(crate) mod lifecycle;
+mod log_limit;
 pub(crate) mod promote;
 pub(crate) mod replay;
 pub(crate) mod running;

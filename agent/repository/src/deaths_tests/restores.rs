@@ -28,7 +28,9 @@ async fn a_restore_that_is_broken_off_leaves_nothing_that_starts_and_may_be_begu
                     let mut control = vec![9; 512];
                     control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
                     fs::write(into.join("global/pg_control"), control).expect("an older one");
-                    return restore_over(source, &made, &into, |_| {}, ready).await.map(drop);
+                    return restore_over(source, &made, &into, &[], |_| {}, ready)
+                        .await
+                        .map(drop);
                 }
                 fs::remove_dir(into.join("global")).expect("gone");
                 restore_into(source, &made, &into, &[], |_| {}, ready)
@@ -48,12 +50,16 @@ async fn a_restore_that_is_broken_off_leaves_nothing_that_starts_and_may_be_begu
                 }
                 let repositories = world.open().await;
                 let blind = restore_into(&repositories[place], &made, &into, &[], |_| {}, ready).await;
-                assert!(blind.is_err(), "{what}: it writes over what is there");
-                if is_over {
-                    let again = restore_over(&repositories[place], &made, &into, |_| {}, ready).await;
+                assert_eq!(
+                    blind.is_err(),
+                    old,
+                    "{what}: only an interrupted restore continues: {blind:?}"
+                );
+                if old {
+                    let again = restore_over(&repositories[place], &made, &into, &[], |_| {}, ready).await;
                     assert!(again.is_ok(), "{what}: {again:?}");
-                    assert!(starts(what, &into, &content), "{what}");
                 }
+                assert!(starts(what, &into, &content), "{what}");
             };
             let deaths = base.die_everywhere(1, life, after).await;
             assert!(deaths >= 4, "{deaths} places to die at");

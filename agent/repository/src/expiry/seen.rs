@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A look.
 pub(super) struct Seen {
+    /// See [`Facts::successors`].
+    pub successors: Vec<Catalogue>,
     pub backups: Vec<Catalogue>,
     pub inventory: Inventory,
     pub pins: Vec<Pin>,
@@ -56,11 +58,14 @@ impl Seen {
             let id = listed.key.rsplit('/').next().unwrap_or_default();
             begun.insert(id.to_owned(), listed.modified_ms);
         }
+        let inventory = inventory(repository, line).await?;
+        let successors = crate::succession::later_backups(repository, line, &inventory).await?;
         Ok(Seen {
-            inventory: inventory(repository, line).await?,
+            inventory,
             pins: pins(repository, line).await?,
             proofs: proofs(repository, line).await?,
             busy: busy.to_vec(),
+            successors,
             tombstones: tombstones
                 .into_iter()
                 .map(|(_, stone)| (stone.backup.clone(), stone))
@@ -76,6 +81,7 @@ impl Seen {
             policy,
             &Facts {
                 backups: &self.backups,
+                successors: &self.successors,
                 inventory: &self.inventory,
                 pins: &self.pins,
                 proofs: &self.proofs,

@@ -150,6 +150,7 @@ impl Sweeper<'_> {
             self.policy,
             &Facts {
                 backups: &now_there,
+                successors: &seen.successors,
                 inventory: &seen.inventory,
                 pins: &pins,
                 proofs: &proofs,

@@ -216,6 +216,7 @@ impl World {
         decide(
             policy,
             &Facts {
+                successors: &[],
                 backups: &self.backups,
                 inventory: &self.inventory,
                 pins: &self.pins,
@@ -377,6 +378,7 @@ fn check(seed: u64) {
     let again = decide(
         &policy,
         &Facts {
+            successors: &[],
             backups: &kept,
             inventory: &left,
             pins: &world.pins,

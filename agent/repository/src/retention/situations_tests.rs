@@ -49,6 +49,7 @@ fn pin(backup: &str, until_ms: Option<i64>, hold: bool) -> Pin {
 }
 
 struct Scene {
+    successors: Vec<Catalogue>,
     backups: Vec<Catalogue>,
     inventory: Inventory,
     pins: Vec<Pin>,
@@ -65,6 +66,7 @@ impl Scene {
             pins: Vec::new(),
             proofs: Vec::new(),
             now_hour: hours,
+            successors: Vec::new(),
         }
     }
 
@@ -72,6 +74,7 @@ impl Scene {
         decide(
             policy,
             &Facts {
+                successors: &self.successors,
                 backups: &self.backups,
                 inventory: &self.inventory,
                 pins: &self.pins,
@@ -411,4 +414,29 @@ fn windows_show_what_can_be_restored() {
             (2, 30, Some(60), "b c".to_owned())
         ]
     );
+}
+
+#[test]
+fn backups_from_before_a_major_upgrade_expire_as_the_new_version_takes_backups() {
+    let upgraded = |days: i64, policy: &Policy| {
+        let mut scene = week();
+        let newest = scene.backups[6].clone();
+        let later = (1..=days).map(|day| Catalogue {
+            ended_ms: newest.ended_ms + 24 * HOUR * day,
+            ..newest.clone()
+        });
+        scene.successors = later.collect();
+        scene.now_hour += 24 * days.unsigned_abs();
+        scene.outcome(policy)
+    };
+    assert_eq!(upgraded(1, &last(3)).0, "b5 b6");
+    assert_eq!(upgraded(3, &last(3)), (String::new(), vec![(1, 0, 167)]));
+    assert_eq!(upgraded(2, &within("3d")).0, "b5 b6");
+    assert_eq!(
+        upgraded(3, &within("3d")).0,
+        "b6",
+        "the window begins before the new version's first backup"
+    );
+    assert_eq!(upgraded(4, &within("3d")).0, "");
+    assert_eq!(upgraded(2, &Policy { daily: 4, ..last(1) }).0, "b5 b6");
 }

@@ -17,6 +17,8 @@ const YOUNG_MS: i64 = 2 * 86_400_000;
 pub struct Facts<'a> {
     /// Oldest first.
     pub backups: &'a [Catalogue],
+    /// The intact backups of the clusters that replaced this one by major upgrades. They count as newer backups.
+    pub successors: &'a [Catalogue],
     pub inventory: &'a Inventory,
     pub pins: &'a [Pin],
     pub proofs: &'a [Proof],
@@ -98,7 +100,9 @@ pub fn decide(policy: &Policy, facts: &Facts<'_>) -> Verdict {
         current: facts.inventory.current_timeline(),
         whole,
     };
-    docket.keep_newest();
+    if facts.successors.is_empty() {
+        docket.keep_newest();
+    }
     docket.keep_last(policy);
     docket.keep_within(policy);
     for (stretch, count, reason) in [
@@ -184,7 +188,13 @@ impl Docket<'_> {
             .collect();
         let newer_than =
             |full: &Catalogue| ours.iter().filter(|entry| entry.ended_ms > full.ended_ms).count();
-        let last = usize::try_from(last).unwrap_or(usize::MAX);
+        let later = self
+            .facts
+            .successors
+            .iter()
+            .filter(|entry| entry.parent.is_none())
+            .count();
+        let last = usize::try_from(last).unwrap_or(usize::MAX).saturating_sub(later);
         let kept: Vec<String> = fulls
             .filter(|full| newer_than(full) < last)
             .map(|full| full.id.clone())
@@ -214,6 +224,9 @@ impl Docket<'_> {
         let inside: Vec<String> = inside.map(|entry| entry.id.clone()).collect();
         for id in inside {
             self.keep(&id, Reason::Within);
+        }
+        if self.facts.successors.iter().any(|entry| entry.ended_ms <= begin) {
+            return;
         }
         // Moments before the first backup inside are restored from the one before, on each line that was written to then.
         let inventory = self.facts.inventory;
@@ -247,7 +260,16 @@ impl Docket<'_> {
                 *place = entry;
             }
         }
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        let later: BTreeSet<i64> = self
+            .facts
+            .successors
+            .iter()
+            .map(|entry| stretch.of(entry.ended_ms))
+            .collect();
+        best.retain(|period, _| !later.contains(period));
+        let count = usize::try_from(count)
+            .unwrap_or(usize::MAX)
+            .saturating_sub(later.len());
         let newest = best.values().rev().take(count);
         let newest: Vec<String> = newest.map(|entry| entry.id.clone()).collect();
         for id in newest {
@@ -338,7 +360,8 @@ impl Docket<'_> {
             }
         }
         // Without a backup that can be restored nothing is known to be of no use.
-        let Some(horizon) = horizon else {
+        let superseded = (!self.facts.successors.is_empty()).then_some(i64::MAX);
+        let Some(horizon) = horizon.or(superseded) else {
             return Vec::new();
         };
         let mut doomed = Vec::new();

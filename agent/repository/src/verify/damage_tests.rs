@@ -164,8 +164,8 @@ async fn a_repository_that_is_whole_has_no_findings() {
         let one = verify(&opened, &line(), None, Some("b1"), |_, _| {})
             .await
             .expect("is read");
-        // Two parts, entry, manifest, and the segments 4 and 5.
-        assert_eq!((one.objects, shown(&one)), (6, vec![]));
+        // Two parts with their indexes, entry, manifest, file list, and the segments 4 and 5.
+        assert_eq!((one.objects, shown(&one)), (9, vec![]));
         assert!(
             verify(&opened, &line(), None, Some("b2"), |_, _| {})
                 .await

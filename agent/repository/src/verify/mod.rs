@@ -243,8 +243,7 @@ fn look_for_gaps(
 ) {
     let keys: BTreeSet<&str> = all.iter().map(|listed| listed.key.as_str()).collect();
     for entry in wanted {
-        for number in 0..entry.parts.len() {
-            let key = line.part(&entry.id, number);
+        for (key, _) in entry.objects(line) {
             if !keys.contains(key.as_str()) {
                 found.add(
                     &key,

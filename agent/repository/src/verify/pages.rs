@@ -76,6 +76,17 @@ impl Pages {
         }
     }
 
+    /// Like [`Pages::content`], for complete blocks of the file `path`, starting with block `first`.
+    pub(super) fn blocks(&mut self, path: &str, first: u32, blocks: &[u8]) {
+        if path == "global/pg_control" {
+            self.control = blocks.to_vec();
+        }
+        if let Some(base) = first_page(path) {
+            self.next = base.wrapping_add(first);
+            blocks.chunks_exact(PAGE).for_each(|page| self.look(path, page));
+        }
+    }
+
     fn look(&mut self, path: &str, page: &[u8]) {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
@@ -113,25 +124,7 @@ impl Pages {
 
 /// The number of the first page in a file of a relation; `None` for every other file.
 fn first_page(path: &str) -> Option<u32> {
-    let (folder, name) = path.rsplit_once('/')?;
-    let words: Vec<&str> = folder.split('/').collect();
-    let number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let of_relations = match words.as_slice() {
-        ["global"] => true,
-        ["base", database] => number(database),
-        ["pg_tblspc", space, _, database] => number(space) && number(database),
-        _ => false,
-    };
-    let (stem, part) = match name.split_once('.') {
-        Some((stem, part)) => (stem, part.parse::<u32>().ok()?),
-        None => (name, 0),
-    };
-    let relation = match stem.split_once('_') {
-        Some((relation, "fsm" | "vm" | "init")) => relation,
-        Some(_) => return None,
-        None => stem,
-    };
-    (of_relations && number(relation)).then(|| part.wrapping_mul(PAGES_OF_FILE))
+    crate::relation_file::parse(path).map(|file| file.segment.wrapping_mul(PAGES_OF_FILE))
 }
 
 const SUMS: usize = 32;

@@ -3,6 +3,7 @@
 use super::files::Files;
 use super::pages::{Pages, PagesSay};
 use super::{Findings, Verified, Wrong, name_of};
+use crate::blocks::{check_part, read_index};
 use crate::catalogue::{Catalogue, hash_of};
 use crate::error::Error;
 use crate::layout::Line;
@@ -15,7 +16,8 @@ use crate::wal_check::{OpenRecord, check_records};
 use crate::wal_name::Segment;
 use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use futures::StreamExt;
-use std::collections::BTreeSet;
+use futures::future::OptionFuture;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Objects that are read at once.
 const AT_ONCE: usize = 3;
@@ -64,8 +66,12 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
                 Err((wrong, why)) => self.found.add(&key, wrong, why),
             }
         }
+        let sizes = parts
+            .iter()
+            .map(|listed| (listed.key.as_str(), listed.bytes))
+            .collect();
         for entry in whole {
-            self.take_apart(entry, &parts).await;
+            self.take_apart(entry, &sizes).await;
         }
         self.verified.findings = self.found.found.into_values().collect();
         self.verified
@@ -101,13 +107,21 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
         (self.progress)(self.verified.stored_bytes, self.all);
     }
 
-    async fn take_apart(&mut self, entry: &Catalogue, parts: &[&&Listed]) {
+    async fn take_apart(&mut self, entry: &Catalogue, sizes: &BTreeMap<&str, u64>) {
         let (repository, line) = (self.repository, self.line);
-        let reads = (0..entry.parts.len()).map(|number| {
+        let numbers: Vec<usize> = (0..entry.parts.len())
+            .filter(|number| entry.parts[*number].exists())
+            .collect();
+        let reads = numbers.into_iter().map(|number| {
             let key = line.part(&entry.id, number);
             async move {
-                let read = repository.read(&key).await;
-                (number, key, read)
+                let part = &entry.parts[number];
+                let index = entry
+                    .blocks
+                    .as_ref()
+                    .map(|_| read_index(repository, line, &entry.id, number, part));
+                let (read, index) = tokio::join!(repository.read(&key), OptionFuture::from(index));
+                (number, key, read, index)
             }
         });
         let mut reads = futures::stream::iter(reads).buffered(AT_ONCE);
@@ -119,11 +133,20 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
         };
         let mut broken = None;
         let mut gap = false;
-        while let Some((number, key, read)) = reads.next().await {
-            let stored = parts
-                .iter()
-                .find(|listed| listed.key == key)
-                .map(|listed| listed.bytes);
+        let resumed_parts = entry.blocks.as_ref().map_or(0, |blocks| blocks.resumed_parts);
+        while let Some((number, key, read, index)) = reads.next().await {
+            let stored = sizes.get(key.as_str()).copied();
+            let runs = match index.transpose() {
+                Ok(runs) => runs.unwrap_or_default(),
+                Err(error) => {
+                    let key = line.index(&entry.id, number);
+                    if let Some((wrong, why)) = wrong(repository, line, &key, error).await {
+                        self.found.add(&key, wrong, why);
+                    }
+                    gap |= entry.is_packed();
+                    Vec::new()
+                }
+            };
             let read = match read {
                 Ok((header, piece)) if header.hash == entry.parts[number].hash => Ok(piece),
                 Ok(_) => Err((
@@ -142,7 +165,17 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
             self.tell(stored.unwrap_or(0));
             match read {
                 Ok(piece) if !gap && broken.is_none() => {
-                    broken = walker.feed(&piece, &mut content).err();
+                    // An interrupted attempt can have torn pages, which later parts replace.
+                    let has_pages = entry.is_packed() && number >= resumed_parts;
+                    let checked = check_part(&runs, &piece, |path, first, blocks| {
+                        if has_pages {
+                            content.pages.blocks(path, first, blocks);
+                        }
+                    });
+                    broken = match entry.is_packed() {
+                        true => checked.err(),
+                        false => walker.feed(&piece, &mut content).and(checked).err(),
+                    };
                 }
                 Ok(_) => {}
                 Err((wrong, why)) => {
@@ -156,20 +189,22 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
         }
         self.verified.backups += 1;
         let mut unsound = Vec::new();
-        unsound.extend(broken.or_else(|| walker.finish().err()));
+        let is_archive = !entry.is_packed();
+        unsound.extend(broken.or_else(|| walker.finish().err().filter(|_| is_archive)));
         if unsound.is_empty() {
             if hash_of(&entry.parts) != entry.hash {
                 unsound.push("part list does not match the hash of the backup".to_owned());
             }
-            if content.files.manifest_hash() != entry.manifest_hash {
-                unsound.push("manifest does not match the backup metadata".to_owned());
+            self.verified.tablespaces += entry.tablespaces.len() as u64;
+            if is_archive {
+                if content.files.manifest_hash() != entry.manifest_hash {
+                    unsound.push("manifest does not match the backup metadata".to_owned());
+                }
+                if content.tablespaces.all() != entry.tablespaces {
+                    unsound.push("tablespaces do not match the backup metadata".to_owned());
+                }
+                unsound.extend(content.files.differences().into_iter().take(NAMED));
             }
-            let tablespaces = content.tablespaces.all();
-            self.verified.tablespaces += tablespaces.len() as u64;
-            if tablespaces != entry.tablespaces {
-                unsound.push("tablespaces do not match the backup metadata".to_owned());
-            }
-            unsound.extend(content.files.differences().into_iter().take(NAMED));
             match content.pages.say() {
                 PagesSay::Right(pages) => self.verified.pages += pages,
                 PagesSay::NoChecksums => {}

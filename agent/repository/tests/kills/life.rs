@@ -289,7 +289,7 @@ impl Life {
             fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string())
         };
         if is_over {
-            restore_over(source, entry, &into, |_| {}, ready).await?;
+            restore_over(source, entry, &into, &[], |_| {}, ready).await?;
         } else {
             restore_into(source, entry, &into, &[], |_| {}, ready).await?;
         }

@@ -23,7 +23,8 @@ WITH candidates (classid, objid, relid, owner, acl, definition) AS (
     FROM pg_type t WHERE t.oid >= 16384 AND typtype <> 'm'
     UNION ALL
     SELECT 'pg_constraint'::regclass, oid, conrelid, NULL, NULL, contype::text FROM pg_constraint
-    WHERE oid >= 16384 AND conrelid <> 0 AND contype NOT IN ('n', 't') AND conparentid = 0 AND coninhcount = 0
+    WHERE oid >= 16384 AND contype NOT IN ('n', 't') AND conparentid = 0 AND coninhcount = 0
+        AND NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, d.deptype) = ('pg_type'::regclass, contypid, 'e'))
     UNION ALL
     SELECT 'pg_trigger'::regclass, oid, tgrelid, NULL, NULL, concat_ws(' ', tgenabled, tgtype, tgfoid::regprocedure) FROM pg_trigger
     WHERE NOT tgisinternal AND tgparentid = 0
@@ -77,8 +78,9 @@ WITH candidates (classid, objid, relid, owner, acl, definition) AS (
     SELECT exempt, 2, 'comment:' || object, md5(description), format('COMMENT ON %s IS %L', object, description),
         format('COMMENT ON %s IS NULL', object)
     FROM objects JOIN pg_description ON (classoid, objoid) = (classid, objid),
-        concat(CASE WHEN objsubid > 0 THEN 'column' ELSE replace(type, 'table constraint', 'constraint') END, ' ',
-            (pg_identify_object(classid, objid, objsubid)).identity) object
+        concat(CASE WHEN objsubid > 0 THEN 'column' ELSE regexp_replace(type, '.* constraint', 'constraint') END, ' ',
+            CASE type WHEN 'domain constraint' THEN (SELECT format('%I ON DOMAIN %s', conname, contypid::regtype) FROM pg_constraint WHERE oid = objid)
+            ELSE (pg_identify_object(classid, objid, objsubid)).identity END) object
     WHERE type <> 'extension'
     UNION ALL
     SELECT false, 0, format('default-privilege:%s:%s:%s:%s:%s', defaclrole::regrole, defaclnamespace::regnamespace, defaclobjtype,

@@ -18,10 +18,12 @@ pub struct Args {
     /// Maximum transfer rate from the server, in MB per second
     #[arg(long, value_name = "MB", value_parser = quantity::<u32>(Unit::MegabytesPerSecond, 1..=1000))]
     max_rate_mb: Option<u32>,
-    /// Copy only changes since the newest backup (PostgreSQL 17 or later). Falls back to a full backup on older servers
-    /// and after a timeline change
+    /// Store only the blocks that changed since the newest backup. Takes a full backup if there is none to build on
     #[arg(long)]
     incremental: bool,
+    /// Start over instead of continuing an interrupted backup
+    #[arg(long, conflicts_with = "order")]
+    no_resume: bool,
     /// Queue a full backup and return immediately. The cluster chooses a node, and retries on another if it fails
     #[arg(long, conflicts_with_all = ["incremental", "max_rate_mb"])]
     order: bool,
@@ -40,6 +42,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         max_rate_kb: args.max_rate_mb.map_or(0, |mb| mb * 1024),
         incremental: args.incremental,
         order: args.order,
+        resume: !args.no_resume,
     };
     let of = |status: tonic::Status| {
         Failure::of_agent(&status).unwrap_or_else(|| Failure::Unknown {

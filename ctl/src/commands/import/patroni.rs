@@ -1,463 +1,481 @@
-//! Patroni's configuration as ours. What is understood is taken out of the document; what is left is told.
+//! Converts Patroni's configuration into node files and cluster settings that the agent accepts.
 
-use serde_json::{Map, Value, json};
-use std::fmt::Write;
-use yaml_rust2::{Yaml, YamlLoader};
+use super::document::{is_true, left, quoted, take, take_lines, take_table, take_text, text_of};
+use agent_core::pg::overrides_setting;
+use agent_core::units::Unit;
+use serde_json::{Value, json};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
-/// Files by name, and what has no place in them.
-#[derive(Debug, PartialEq, Eq)]
+const PEER_PORT: usize = 7432;
+const SOCKETS: &str = "unix_socket_directories";
+
+/// The files to write, and every difference from Patroni's configuration.
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Imported {
     pub files: Vec<(String, String)>,
     pub left_out: Vec<String>,
+    pub changed: Vec<String>,
 }
 
-type Table = Map<String, Value>;
-
-/// Why something of Patroni's has no counterpart, by the beginning of its name.
-const REASONS: [(&str, &str); 28] = [
-    ("etcd", "pgctl has built-in Raft and needs no external DCS"),
-    ("etcd3", "pgctl has built-in Raft and needs no external DCS"),
-    ("consul", "pgctl has built-in Raft and needs no external DCS"),
-    ("zookeeper", "pgctl has built-in Raft and needs no external DCS"),
-    ("exhibitor", "pgctl has built-in Raft and needs no external DCS"),
-    ("kubernetes", "pgctl has built-in Raft and needs no external DCS"),
-    ("raft", "pgctl has built-in Raft and needs no external DCS"),
-    ("namespace", "pgctl has built-in Raft and needs no external DCS"),
-    (
-        "restapi",
-        "the HTTP API is read-only; pgctl commands use TLS (docs/security.md)",
-    ),
-    (
-        "ctl",
-        "pgctl authenticates with the cluster secret (docs/security.md)",
-    ),
-    ("bootstrap.dcs.ttl", "set the lease timing with bootstrap.timing"),
-    (
-        "bootstrap.dcs.loop_wait",
-        "set the lease timing with bootstrap.timing",
-    ),
-    (
-        "bootstrap.dcs.retry_timeout",
-        "set the lease timing with bootstrap.timing",
-    ),
-    (
-        "bootstrap.dcs.postgresql.use_",
-        "the agents handle this automatically",
-    ),
-    (
-        "bootstrap.dcs.slots",
-        "create these slots on the primary; the agents do not modify slots that they did not create",
-    ),
-    (
-        "bootstrap.dcs.ignore_slots",
-        "the agents do not modify slots that they did not create",
-    ),
-    (
-        "bootstrap.dcs.standby_cluster",
-        "configure a standby cluster with cluster.follows (see \"pgctl site --help\")",
-    ),
-    (
-        "bootstrap.dcs.primary_start_timeout",
-        "failover starts as soon as a standby can be promoted",
-    ),
-    (
-        "bootstrap.dcs.master_start_timeout",
-        "failover starts as soon as a standby can be promoted",
-    ),
-    (
-        "bootstrap.dcs.failsafe_mode",
-        "there is no external DCS that could fail",
-    ),
-    ("bootstrap.dcs", "no automatic conversion"),
-    ("bootstrap", "the database cluster is already initialized"),
-    (
-        "postgresql.authentication",
-        "the agents create their own roles and use the Unix-domain socket",
-    ),
-    ("postgresql.pgpass", "the agents manage their own password file"),
-    (
-        "postgresql.callbacks",
-        "use hooks.run in node.toml; the event names differ (docs/config.md)",
-    ),
-    (
-        "postgresql.create_replica_methods",
-        "standbys are preferably cloned from a repository or another standby (docs/backup.md)",
-    ),
-    ("postgresql.use_", "the agents handle this automatically"),
-    ("tags.clonefrom", "the clone source is chosen automatically"),
-];
-
-/// One document.
-pub fn read(text: &str) -> Result<Value, String> {
-    let documents = YamlLoader::load_from_str(text).map_err(|error| format!("invalid YAML: {error}"))?;
-    let document = documents.first().ok_or("file is empty")?;
-    match value(document) {
-        table @ Value::Object(_) => Ok(table),
-        _ => Err("not a Patroni configuration".to_owned()),
-    }
-}
-
-fn value(yaml: &Yaml) -> Value {
-    match yaml {
-        Yaml::Integer(number) => json!(number),
-        Yaml::Boolean(truth) => json!(truth),
-        Yaml::Real(text) | Yaml::String(text) => json!(text),
-        Yaml::Array(values) => Value::Array(values.iter().map(value).collect()),
-        Yaml::Hash(table) => {
-            let fields = table
-                .iter()
-                .filter_map(|(key, field)| Some((text_of(&value(key))?, value(field))));
-            Value::Object(fields.collect())
+impl Imported {
+    fn change(&mut self, what: String) {
+        if !self.changed.contains(&what) {
+            self.changed.push(what);
         }
-        Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => Value::Null,
     }
-}
 
-/// A scalar as a configuration file has it.
-fn text_of(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
-        Value::Bool(truth) => Some(if *truth { "on" } else { "off" }.to_owned()),
-        Value::Null | Value::Array(_) | Value::Object(_) => None,
-    }
-}
-
-/// Takes what is at `path` out of a document.
-fn take(document: &mut Value, path: &str) -> Option<Value> {
-    let (folder, name) = path.rsplit_once('.').unwrap_or(("", path));
-    let mut at = document;
-    for part in folder.split('.').filter(|part| !part.is_empty()) {
-        at = at.get_mut(part)?;
-    }
-    at.as_object_mut()?.remove(name).filter(|value| !value.is_null())
-}
-
-fn take_text(document: &mut Value, path: &str) -> Option<String> {
-    take(document, path).as_ref().and_then(text_of)
-}
-
-fn take_table(document: &mut Value, path: &str) -> Vec<(String, String)> {
-    let table = match take(document, path) {
-        Some(Value::Object(table)) => table,
-        _ => Table::new(),
-    };
-    let fields = table
-        .iter()
-        .filter_map(|(name, value)| Some((name.clone(), text_of(value)?)));
-    fields.collect()
-}
-
-fn take_lines(document: &mut Value, path: &str) -> Vec<String> {
-    match take(document, path) {
-        Some(Value::Array(lines)) => lines.iter().filter_map(text_of).collect(),
-        _ => Vec::new(),
-    }
-}
-
-/// A text as TOML has it.
-fn quoted(text: &str) -> String {
-    toml::Value::String(text.to_owned()).to_string()
-}
-
-/// What is left in a document: each value's path, with the reason that is known for it.
-fn left(document: &Value, path: &str, found: &mut Vec<String>) {
-    let reason = REASONS.iter().find(|(prefix, _)| {
-        let rest = path.strip_prefix(prefix);
-        rest.is_some_and(|rest| rest.is_empty() || prefix.ends_with('_') || rest.starts_with('.'))
-    });
-    // A table is told as a whole, unless there is more to say of what is in it.
-    let inside = format!("{path}.");
-    let deeper = REASONS.iter().any(|(prefix, _)| prefix.starts_with(&inside));
-    match (document, reason) {
-        (Value::Null, _) => {}
-        (Value::Object(table), _) if table.is_empty() => {}
-        (Value::Object(table), reason) if reason.is_none() || deeper => {
-            for (name, value) in table {
-                let path = if path.is_empty() {
-                    name.clone()
-                } else {
-                    format!("{path}.{name}")
-                };
-                left(value, &path, found);
-            }
+    fn leave_out(&mut self, what: String) {
+        if !self.left_out.contains(&what) {
+            self.left_out.push(what);
         }
-        (_, Some((_, reason))) => found.push(format!("{path}: {reason}")),
-        (_, None) => found.push(format!("{path}: no automatic conversion")),
     }
-}
 
-/// The host of `host:port`.
-fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
-}
-
-/// Patroni listens at several addresses, and at names; an agent at one IP address.
-fn listen(given: &str) -> String {
-    let (hosts, port) = given.rsplit_once(':').unwrap_or((given, "5432"));
-    let one = hosts.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-    match one {
-        Ok(_) => format!("{hosts}:{port}"),
-        Err(_) => format!("0.0.0.0:{port}"),
+    /// Takes the parameters of a `postgresql` section that the agent would use, and the socket directories.
+    fn parameters(&mut self, document: &mut Value) -> (Vec<(String, String)>, Option<String>) {
+        let mut all = take_table(document, "postgresql.parameters");
+        all.extend(take_table(document, "postgresql.recovery_conf"));
+        let sockets = all
+            .extract_if(.., |(name, _)| name == SOCKETS)
+            .next()
+            .map(|(_, value)| value);
+        all.retain(|(name, value)| {
+            let why = overrides_setting(name, value);
+            why.map(|why| self.leave_out(format!("postgresql.parameters.{name}: {why}")))
+                .is_none()
+        });
+        (all, sockets)
     }
 }
 
 struct Node {
     name: String,
-    /// How others reach its machine.
+    /// How other nodes reach its machine.
     host: String,
+    /// How many earlier nodes are on the same machine.
+    neighbors: usize,
+    /// Relative paths are taken as relative to its file.
+    directory: PathBuf,
     document: Value,
 }
 
-fn node(mut document: Value) -> Result<Node, String> {
-    let given =
-        take_text(&mut document, "name").ok_or("key \"name\" is missing from one of the Patroni files")?;
-    let plain = |c: char| {
-        if c.is_ascii_alphanumeric() || matches!(c, '_' | '-') {
+impl Node {
+    fn peer(&self) -> String {
+        format!("{}:{}", self.host, PEER_PORT + self.neighbors)
+    }
+}
+
+/// What all nodes have in common.
+struct Shared {
+    scope: String,
+    members: String,
+    bootstrap: String,
+    sockets: Option<String>,
+}
+
+fn split_address(address: &str) -> (&str, Option<&str>) {
+    match address.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => (host, Some(port)),
+        _ => (address, None),
+    }
+}
+
+fn with_port(address: &str, default: &str) -> String {
+    let (host, port) = split_address(address);
+    format!("{host}:{}", port.unwrap_or(default))
+}
+
+/// Keeps the characters that pgctl allows in a name.
+fn valid_name(given: &str, also: &[char], length: usize) -> String {
+    let keep = |c: char| {
+        if c.is_ascii_alphanumeric() || also.contains(&c) {
             c
         } else {
             '-'
         }
     };
-    let name: String = given.to_ascii_lowercase().chars().map(plain).take(40).collect();
-    let address = |path: &str| document.pointer(path).and_then(text_of);
-    let reached = address("/postgresql/connect_address").or(address("/restapi/connect_address"));
-    let reached =
-        reached.ok_or_else(|| format!("key \"connect_address\" is missing for node \"{given}\""))?;
+    given.chars().map(keep).take(length).collect()
+}
+
+fn node_name(given: &str) -> String {
+    valid_name(&given.to_ascii_lowercase(), &['_'], 40)
+}
+
+fn node(file: &Path, mut document: Value, earlier: &[Node], imported: &mut Imported) -> Result<Node, String> {
+    let shown = file.display();
+    let old_key = take_text(&mut document, "postgresql.name");
+    let given = take_text(&mut document, "name").or(old_key);
+    let stem = file.file_stem().unwrap_or_default().to_string_lossy();
+    let name = node_name(given.as_deref().unwrap_or(&stem));
+    match given {
+        None => imported.change(format!(
+            "name: \"{shown}\" has none, so the node is named \"{name}\""
+        )),
+        Some(given) if given != name => imported.change(format!("name: \"{given}\" becomes \"{name}\"")),
+        Some(_) => {}
+    }
+    if earlier.iter().any(|other| other.name == name) {
+        return Err(format!(
+            "two files have the node name \"{name}\"; set \"name\" in \"{shown}\""
+        ));
+    }
+    let paths = [
+        "/postgresql/connect_address",
+        "/restapi/connect_address",
+        "/postgresql/listen",
+        "/restapi/listen",
+    ];
+    let addresses = paths
+        .iter()
+        .filter_map(|path| document.pointer(path).and_then(text_of));
+    let mut hosts = addresses.map(|address| split_address(&address).0.to_owned());
+    let host = hosts
+        .find(|host| !["", "*", "0.0.0.0", "::", "[::]"].contains(&host.as_str()) && !host.contains(','));
+    let host = host.ok_or_else(|| format!("key \"postgresql.connect_address\" is missing in \"{shown}\""))?;
+    let directory = std::path::absolute(file).map_err(|error| format!("{shown}: {error}"))?;
     Ok(Node {
-        host: host_of(&reached).to_owned(),
+        neighbors: earlier.iter().filter(|other| other.host == host).count(),
+        directory: directory.parent().unwrap_or(&directory).to_owned(),
         name,
+        host,
         document,
     })
 }
 
-pub fn import(documents: Vec<Value>, dynamic: Option<Value>) -> Result<Imported, String> {
-    let mut nodes = documents.into_iter().map(node).collect::<Result<Vec<_>, _>>()?;
-    let mut left_out = Vec::new();
-    let first = nodes.first_mut().ok_or("no file specified")?;
-    let scope =
-        take_text(&mut first.document, "scope").ok_or("key \"scope\" is missing from the first file")?;
-    // Patroni looks at it once, when the cluster is created.
-    let of_bootstrap = take(&mut first.document, "bootstrap.dcs");
-    let mut shared = dynamic.or(of_bootstrap).unwrap_or_else(|| json!({}));
-    let members: String = nodes.iter().fold(String::new(), |mut members, node| {
-        // Writing into a String cannot fail.
-        let peer = quoted(&format!("{}:7432", node.host));
-        let _ = writeln!(members, "  {{ name = {}, peer = {peer} }},", quoted(&node.name));
-        members
-    });
-    let bootstrap = bootstrap(&mut shared);
-    let mut files = Vec::new();
+pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Result<Imported, String> {
+    let mut imported = Imported::default();
+    let mut nodes: Vec<Node> = Vec::new();
+    for (file, document) in documents {
+        nodes.push(node(&file, document, &nodes, &mut imported)?);
+    }
+    let mut scopes: Vec<String> = Vec::new();
     for node in &mut nodes {
-        files.push((
-            format!("{}.toml", node.name),
-            node_file(node, &scope, &members, &bootstrap),
-        ));
-        take(&mut node.document, "bootstrap.dcs");
-        let mut found = Vec::new();
-        left(&node.document, "", &mut found);
-        for what in found {
-            if !left_out.contains(&what) {
-                left_out.push(what);
-            }
-        }
+        let old_key = take_text(&mut node.document, "postgresql.scope");
+        scopes.extend(take_text(&mut node.document, "scope").or(old_key));
     }
-    let settings = settings(&mut shared);
-    if let Some(settings) = settings {
-        files.push(("settings.sh".to_owned(), settings));
+    scopes.dedup();
+    let [given] = scopes.as_slice() else {
+        return Err(format!("the files must have one \"scope\", but have {scopes:?}"));
+    };
+    let scope = valid_name(given, &['_', '.'], 60);
+    if scope != *given {
+        imported.change(format!("scope: \"{given}\" becomes \"{scope}\""));
     }
-    left(&json!({ "bootstrap": { "dcs": shared } }), "", &mut left_out);
-    if nodes.len() == 1 {
-        left_out.push(
+    // Patroni reads it only once, when the cluster is created.
+    let initial: Vec<Value> = nodes
+        .iter_mut()
+        .filter_map(|node| take(&mut node.document, "bootstrap.dcs"))
+        .collect();
+    let mut settings = dynamic
+        .or(initial.into_iter().next())
+        .unwrap_or_else(|| json!({}));
+    let (parameters, sockets) = imported.parameters(&mut settings);
+    let member = |node: &Node| {
+        format!(
+            "  {{ name = {}, peer = {} }},\n",
+            quoted(&node.name),
+            quoted(&node.peer())
+        )
+    };
+    let shared = Shared {
+        scope,
+        members: nodes.iter().map(member).collect(),
+        bootstrap: bootstrap(&mut settings, &mut imported),
+        sockets,
+    };
+    for node in &mut nodes {
+        let text = node_file(node, &shared, &mut imported)?;
+        imported.files.push((format!("{}.toml", node.name), text));
+    }
+    let script = script(&parameters, &mut settings);
+    imported
+        .files
+        .extend(script.map(|text| ("settings.sh".to_owned(), text)));
+    let mut rest = Vec::new();
+    nodes.iter().for_each(|node| left(&node.document, "", &mut rest));
+    left(&json!({ "bootstrap": { "dcs": settings } }), "", &mut rest);
+    rest.into_iter().for_each(|what| imported.leave_out(what));
+    imported.left_out.extend(match nodes.len() {
+        1 => Some(
             "other members: one file yields a one-node cluster, and the agent refuses to start one from a standby; \
-             if Patroni has more members, pass all their files in one command".to_owned(),
-        );
-    }
-    if nodes.len() == 2 {
-        left_out.push("two nodes have no majority if one fails: add a witness to cluster.members".to_owned());
-    }
-    Ok(Imported { files, left_out })
+             if Patroni has more members, pass all their files in one command"
+                .to_owned(),
+        ),
+        2 => Some("two nodes have no majority if one fails: add a witness to cluster.members".to_owned()),
+        _ => None,
+    });
+    Ok(imported)
 }
 
-/// `[bootstrap]`, out of what Patroni keeps for all nodes.
-fn bootstrap(shared: &mut Value) -> String {
-    let mut text = String::from("\n[bootstrap]\n");
-    let mode = take_text(shared, "synchronous_mode").unwrap_or_else(|| "off".to_owned());
-    let strict = take_text(shared, "synchronous_mode_strict").as_deref() == Some("on");
-    let mode = match mode.as_str() {
-        "off" | "false" => "async",
-        _ if strict => "strict",
-        _ => "quorum",
+/// The `[bootstrap]` section, from Patroni's dynamic configuration.
+fn bootstrap(settings: &mut Value, imported: &mut Imported) -> String {
+    let is_synchronous =
+        take_text(settings, "synchronous_mode").is_some_and(|mode| is_true(&mode) || mode == "quorum");
+    let is_strict = take_text(settings, "synchronous_mode_strict").is_some_and(|text| is_true(&text));
+    let mode = match (is_synchronous, is_strict) {
+        (false, _) => "async",
+        (true, true) => "strict",
+        (true, false) => "quorum",
     };
-    let _ = writeln!(text, "sync_mode = \"{mode}\"");
+    let mut text = format!("\n[bootstrap]\nsync_mode = \"{mode}\"\n");
     for (theirs, ours) in [
         ("synchronous_node_count", "sync_standbys"),
         ("maximum_lag_on_failover", "max_lag_bytes"),
     ] {
-        if let Some(number) = take_text(shared, theirs).and_then(|text| text.parse::<u64>().ok()) {
-            let _ = writeln!(text, "{ours} = {number}");
+        let Some(given) = take_text(settings, theirs) else {
+            continue;
+        };
+        let number = Unit::Bytes.parse(&given).ok().filter(|number| *number > 0);
+        match number.filter(|number| {
+            agent_core::cluster::Settings::default()
+                .assign(ours, &number.to_string())
+                .is_ok()
+        }) {
+            Some(number) => text += &format!("{ours} = {number}\n"),
+            None => imported.leave_out(format!(
+                "bootstrap.dcs.{theirs}: {ours} does not allow the value {given}"
+            )),
         }
     }
     text
 }
 
-/// PostgreSQL's settings of all nodes, as commands for the running cluster.
-fn settings(shared: &mut Value) -> Option<String> {
+/// The script that applies the cluster-wide PostgreSQL settings, or checks them beforehand.
+fn script(parameters: &[(String, String)], settings: &mut Value) -> Option<String> {
     let shell = pg_quote::shell_word;
-    let mut words: Vec<String> = take_table(shared, "postgresql.parameters")
-        .into_iter()
-        .filter(|(name, _)| !is_the_agents(name))
+    let mut words: Vec<String> = parameters
+        .iter()
         .map(|(name, value)| shell(&format!("postgres.{name}={value}")))
         .collect();
-    for (theirs, ours) in [("postgresql.pg_hba", "hba"), ("postgresql.pg_ident", "ident")] {
-        let lines = take_lines(shared, theirs);
-        if !lines.is_empty() {
-            words.push(shell(&format!("postgres.{ours}={}", lines.join("\n"))));
-        }
+    let (hba, ident) = (
+        take_lines(settings, "postgresql.pg_hba"),
+        take_lines(settings, "postgresql.pg_ident"),
+    );
+    for (name, lines) in [("hba", &hba), ("ident", &ident)] {
+        words.extend((!lines.is_empty()).then(|| shell(&format!("postgres.{name}={}", lines.join("\n")))));
     }
+    let table: Vec<String> = parameters
+        .iter()
+        .map(|(name, value)| format!("{} = {}", quoted(name), quoted(value)))
+        .collect();
+    let list: Vec<String> = hba.iter().map(|line| quoted(line)).collect();
     (!words.is_empty()).then(|| {
         format!(
-            "#!/bin/sh\n# Cluster-wide settings from Patroni. Run this script once the agents manage the cluster.\nexec pgctl config set \\\n  {}\n",
+            "#!/bin/sh\n# Cluster-wide settings from Patroni. Run this script once the agents manage the cluster.\n\
+             # With --check [FILE], it only validates the node's file and these settings, while Patroni is still running.\n\
+             if [ \"${{1:-}}\" = --check ]; then\n  \
+             set -- pgctl-agent --check-config --config \"${{2:-/etc/pgctl/node.toml}}\"\n  \
+             \"$@\" && exec env {} {} \"$@\" >/dev/null\n  exit\nfi\nexec pgctl config set \\\n  {}\n",
+            shell(&format!("PGCTL_POSTGRES__PARAMETERS={{ {} }}", table.join(", "))),
+            shell(&format!("PGCTL_POSTGRES__HBA=[{}]", list.join(", "))),
             words.join(" \\\n  ")
         )
     })
 }
 
-/// What Patroni must be told of and the agents set themselves.
-fn is_the_agents(name: &str) -> bool {
-    const OURS: [&str; 9] = [
-        "hot_standby",
-        "wal_log_hints",
-        "max_wal_senders",
-        "max_replication_slots",
-        "wal_keep_segments",
-        "wal_keep_size",
-        "synchronous_standby_names",
-        "primary_conninfo",
-        "cluster_name",
+fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<String, String> {
+    let state_dir = match node.neighbors {
+        0 => "/var/lib/pgctl".to_owned(),
+        _ => format!("/var/lib/pgctl-{}", node.name),
+    };
+    let mut lines = vec![
+        format!(
+            "# Imported from the Patroni configuration of {}. docs/config.md explains every key.",
+            node.name
+        ),
+        format!(
+            "[node]\nname = {}\nstate_dir = {}",
+            quoted(&node.name),
+            quoted(&state_dir)
+        ),
     ];
-    OURS.contains(&name)
+    lines.extend(tags(&mut node.document, imported));
+    let any = if node.host.starts_with('[') {
+        "[::]"
+    } else {
+        "0.0.0.0"
+    };
+    lines.extend([
+        format!(
+            "\n[cluster]\nname = {}\nmembers = [\n{}]",
+            quoted(&shared.scope),
+            shared.members
+        ),
+        format!(
+            "\n[peer]\nlisten = \"{any}:{}\"\nadvertise = {}",
+            PEER_PORT + node.neighbors,
+            quoted(&node.peer())
+        ),
+        "\n[security]\n# Create this file once with `pgctl secret new` and copy it to every node.\n\
+         secret_file = \"/etc/pgctl/cluster.key\"\n\n[http]\npatroni_compatible = true"
+            .to_owned(),
+    ]);
+    lines.extend(addresses(node, "restapi", "8008", imported));
+    if let [Some(certificate), Some(key)] =
+        ["certfile", "keyfile"].map(|key| node.document["restapi"].get(key).cloned())
+    {
+        lines.push(format!("certificate = {certificate}\nkey = {key}"));
+        for key in ["restapi.certfile", "restapi.keyfile"] {
+            take(&mut node.document, key);
+        }
+    }
+    lines.push("\n[postgres]".to_owned());
+    lines.extend(postgres(node, shared, imported)?);
+    let mode = take_text(&mut node.document, "watchdog.mode");
+    if let Some(mode) = mode.filter(|mode| ["automatic", "required"].contains(&mode.as_str())) {
+        lines.push(format!("\n[fencing]\nwatchdog = {}", quoted(&mode)));
+        let device = take_text(&mut node.document, "watchdog.device");
+        lines.extend(device.map(|device| format!("watchdog_device = {}", quoted(&device))));
+        imported.change(
+            "watchdog: the machine is reset after 1 s instead of after ttl minus safety_margin (docs/fencing.md)".to_owned(),
+        );
+    }
+    take(&mut node.document, "watchdog");
+    let level = match take_text(&mut node.document, "log.level")
+        .map(|level| level.to_ascii_lowercase())
+        .as_deref()
+    {
+        Some("debug") => Some("debug"),
+        Some("warning") => Some("warn"),
+        Some("error" | "critical") => Some("error"),
+        _ => None,
+    };
+    lines.extend(level.map(|level| format!("\n[log]\nlevel = \"{level}\"")));
+    Ok(lines.join("\n") + "\n" + &shared.bootstrap)
 }
 
-fn node_file(node: &mut Node, scope: &str, members: &str, bootstrap: &str) -> String {
-    let document = &mut node.document;
-    take(document, "scope");
-    let mut text = String::new();
-    let mut line = |line: String| {
-        text.push_str(&line);
-        text.push('\n');
-    };
-    line(format!(
-        "# Imported from the Patroni configuration of {}. docs/config.md explains every key.",
-        node.name
-    ));
-    line(format!(
-        "[node]\nname = {}\nstate_dir = \"/var/lib/pgctl\"",
-        quoted(&node.name)
-    ));
-    let tags = take_table(document, "tags");
-    let said = |name: &str| {
-        tags.iter()
-            .find(|(tag, _)| tag == name)
-            .map(|(_, value)| value.clone())
-    };
-    if said("nofailover").as_deref() == Some("on") {
-        line("nofailover = true".to_owned());
+fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
+    let (mut lines, mut tags) = (Vec::new(), Vec::new());
+    for (name, value) in take_table(document, "tags") {
+        let value = match name.as_str() {
+            "nofailover" | "nosync" | "noloadbalance" | "clonefrom" | "nostream" if !is_true(&value) => {
+                continue;
+            }
+            "nofailover" => {
+                lines.push("nofailover = true".to_owned());
+                continue;
+            }
+            "clonefrom" | "nostream" | "sync_priority" => {
+                imported.leave_out(format!(
+                    "tags.{name}: the agents choose sources and synchronous standbys automatically"
+                ));
+                continue;
+            }
+            "failover_priority" if value.starts_with('-') => "0".to_owned(),
+            "replicatefrom" if value.is_empty() => continue,
+            "replicatefrom" => node_name(&value),
+            "nosync" | "noloadbalance" => "true".to_owned(),
+            _ if value == "on" => "true".to_owned(),
+            _ => value,
+        };
+        tags.push(format!("{} = {}", quoted(&name), quoted(&value)));
     }
-    let own = tags.iter().filter(|(name, value)| match name.as_str() {
-        "nofailover" | "clonefrom" => false,
-        name => value != "off" || !name.starts_with("no"),
-    });
-    let own: Vec<String> = own
-        .map(|(name, value)| {
-            let value = if value == "on" { "true" } else { value };
-            format!("{} = {}", quoted(name), quoted(value))
-        })
-        .collect();
-    if !own.is_empty() {
-        line(format!("tags = {{ {} }}", own.join(", ")));
-    }
-    line(format!(
-        "\n[cluster]\nname = {}\nmembers = [\n{members}]",
-        quoted(scope)
-    ));
-    line(format!(
-        "\n[peer]\nlisten = \"0.0.0.0:7432\"\nadvertise = {}",
-        quoted(&format!("{}:7432", node.host))
-    ));
-    line("\n[security]\n# Create this file once with `pgctl secret new` and copy it to every node.\nsecret_file = \"/etc/pgctl/cluster.key\"".to_owned());
-    let http = take_text(document, "restapi.listen").unwrap_or_else(|| "0.0.0.0:8008".to_owned());
-    line(format!("\n[http]\nlisten = {}", quoted(&listen(&http))));
-    if let Some(address) = take_text(document, "restapi.connect_address") {
-        line(format!("advertise = {}", quoted(&address)));
-    }
-    line("\n[postgres]".to_owned());
-    for key in ["data_dir", "bin_dir"] {
-        if let Some(path) = take_text(document, &format!("postgresql.{key}")).filter(|path| !path.is_empty())
-        {
-            line(format!("{key} = {}", quoted(&path)));
+    lines.extend((!tags.is_empty()).then(|| format!("tags = {{ {} }}", tags.join(", "))));
+    lines
+}
+
+/// The `listen` and `advertise` lines. Patroni can listen on several addresses and on names, and the agent on one address.
+fn addresses(node: &mut Node, section: &str, default_port: &str, imported: &mut Imported) -> [String; 2] {
+    let given = take_text(&mut node.document, &format!("{section}.listen")).unwrap_or_else(|| "*".to_owned());
+    let (hosts, port) = split_address(&given);
+    let port = port.unwrap_or(default_port);
+    let ip = hosts.trim_matches(['[', ']']).parse().unwrap_or_else(|_| {
+        if !["", "*"].contains(&hosts) {
+            imported.change(format!(
+                "{section}.listen: \"{hosts}\" becomes all IPv4 addresses"
+            ));
         }
-    }
-    let given = take_text(document, "postgresql.listen").unwrap_or_else(|| "0.0.0.0:5432".to_owned());
-    line(format!("listen = {}", quoted(&listen(&given))));
-    if let Some(address) = take_text(document, "postgresql.connect_address") {
-        line(format!("advertise = {}", quoted(&address)));
-    }
-    let parameters = take_table(document, "postgresql.parameters");
-    let sockets = parameters
-        .iter()
-        .find(|(name, _)| name == "unix_socket_directories");
-    let socket = sockets.and_then(|(_, folders)| {
-        folders
-            .split(',')
-            .map(str::trim)
-            .find(|folder| !folder.is_empty())
+        IpAddr::from([0; 4])
     });
-    line(format!(
-        "socket_dir = {}",
-        quoted(socket.unwrap_or("/run/postgresql"))
-    ));
-    line(match take_text(document, "postgresql.config_dir") {
-        Some(folder) => format!(
-            "# The agent adopts the configuration in {folder} when it starts the server: stop PostgreSQL after Patroni."
-        ),
-        None => "# Adopt the server that Patroni left running, without a restart.\nadopt_running = true"
-            .to_owned(),
+    let advertised = take_text(&mut node.document, &format!("{section}.connect_address"));
+    let advertised = with_port(advertised.as_deref().unwrap_or(&node.host), port);
+    let listen = if ip.is_ipv6() {
+        format!("[{ip}]:{port}")
+    } else {
+        format!("{ip}:{port}")
+    };
+    [
+        format!("listen = {}", quoted(&listen)),
+        format!("advertise = {}", quoted(&advertised)),
+    ]
+}
+
+fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<Vec<String>, String> {
+    let mut lines = addresses(node, "postgresql", "5432", imported).to_vec();
+    let [data_dir, bin_dir, config_dir] = ["data_dir", "bin_dir", "config_dir"].map(|key| {
+        let given =
+            take_text(&mut node.document, &format!("postgresql.{key}")).filter(|path| !path.is_empty())?;
+        let path: PathBuf = node.directory.join(&given).components().collect();
+        if Path::new(&given).is_relative() {
+            imported.change(format!(
+                "postgresql.{key}: \"{given}\" is taken as \"{}\"",
+                path.display()
+            ));
+        }
+        Some(path.display().to_string())
     });
-    let superuser = take_text(document, "postgresql.authentication.superuser.username");
-    if let Some(superuser) = superuser.filter(|name| name != "postgres") {
-        line(format!("superuser = {}", quoted(&superuser)));
-    }
-    let hba = take_lines(document, "postgresql.pg_hba");
-    if !hba.is_empty() {
-        let lines: Vec<String> = hba.iter().map(|line| format!("  {},\n", quoted(line))).collect();
-        line(format!("hba = [\n{}]", lines.concat()));
-    }
-    let parameters = parameters
+    let data_dir = data_dir.ok_or_else(|| {
+        format!(
+            "key \"postgresql.data_dir\" is missing for node \"{}\"",
+            node.name
+        )
+    })?;
+    lines.push(format!("data_dir = {}", quoted(&data_dir)));
+    lines.extend(bin_dir.map(|path| format!("bin_dir = {}", quoted(&path))));
+    let (parameters, sockets) = imported.parameters(&mut node.document);
+    let sockets = sockets.or_else(|| shared.sockets.clone());
+    let socket = sockets
         .iter()
-        .filter(|(name, _)| !is_the_agents(name) && name != "unix_socket_directories");
-    let parameters: Vec<String> = parameters
-        .map(|(name, value)| format!("{} = {}\n", quoted(name), quoted(value)))
-        .collect();
-    if !parameters.is_empty() {
-        line(format!(
-            "\n[postgres.parameters]\n{}",
-            parameters.concat().trim_end()
+        .flat_map(|list| list.split(','))
+        .map(str::trim)
+        .find(|path| path.starts_with('/'));
+    let socket = socket.unwrap_or("/run/postgresql");
+    if sockets.as_deref().is_some_and(|given| given != socket) {
+        imported.change(format!(
+            "{SOCKETS}: only \"{socket}\" is used after the next restart"
         ));
     }
-    if let Some(mode) = take_text(document, "watchdog.mode").filter(|mode| mode != "off") {
-        line(format!("\n[fencing]\nwatchdog = {}", quoted(&mode)));
-        if let Some(device) = take_text(document, "watchdog.device") {
-            line(format!("watchdog_device = {}", quoted(&device)));
+    lines.push(format!("socket_dir = {}", quoted(socket)));
+    lines.push(match config_dir.filter(|directory| *directory != data_dir) {
+        Some(directory) => {
+            imported.change(format!("postgresql.config_dir: the agent copies the files in \"{directory}\", which needs a restart"));
+            format!("# The agent adopts the configuration in {directory} when it starts the server: stop PostgreSQL after Patroni.")
         }
-    }
-    take(document, "watchdog");
-    text + bootstrap
+        None => "# Adopt the server that Patroni left running, without a restart.\nadopt_running = true".to_owned(),
+    });
+    let superuser = take_text(&mut node.document, "postgresql.authentication.superuser.username");
+    lines.extend(
+        superuser
+            .filter(|name| name != "postgres")
+            .map(|name| format!("superuser = {}", quoted(&name))),
+    );
+    let mut hba = take_lines(&mut node.document, "postgresql.pg_hba");
+    hba.extend(hba.is_empty().then(|| crate::local_node::NO_HBA_ENTRY.to_owned()));
+    let entries: String = hba.iter().map(|line| format!("  {},\n", quoted(line))).collect();
+    lines.push(format!("hba = [\n{entries}]"));
+    lines.extend((!parameters.is_empty()).then(|| "\n[postgres.parameters]".to_owned()));
+    lines.extend(
+        parameters
+            .iter()
+            .map(|(name, value)| format!("{} = {}", quoted(name), quoted(value))),
+    );
+    Ok(lines)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::super::document::read;
+    use super::{Imported, Value};
+
+    fn import(documents: Vec<Value>, dynamic: Option<Value>) -> Result<Imported, String> {
+        super::import(
+            documents
+                .into_iter()
+                .map(|it| ("/etc/patroni.yml".into(), it))
+                .collect(),
+            dynamic,
+        )
+    }
 
     const N1: &str = "
 scope: main

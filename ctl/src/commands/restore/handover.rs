@@ -24,6 +24,11 @@ pub(super) fn config_file(data: &Path) -> PathBuf {
     data.join(DIRECTORY).join("repository.toml")
 }
 
+/// Whether [`run`] has started in `data` and did not finish.
+pub(super) fn is_interrupted(data: &Path) -> bool {
+    data.join(DIRECTORY).is_dir() && data.join("recovery.signal").exists() && !config_file(data).exists()
+}
+
 pub(super) async fn run(
     account: &Account,
     data: &Path,

@@ -52,8 +52,9 @@ pub(super) fn below(folder: &Path, planned: &Planned) -> Result<Vec<Placed>, Fai
 
 /// Before anything is written: nothing is in the way, and there is room on each file system.
 pub(super) fn check(args: &Args, into: &Path, planned: &Planned, places: &[Placed]) -> Result<(), Failure> {
-    if args.delta {
-        // What is there counts as room, and tablespaces are not restored over.
+    if super::is_over_existing(args, into) {
+        reject_foreign(args, into, places)?;
+        // The existing files count as free space. The restore itself checks the tablespace locations.
         return Ok(());
     }
     check_places(into, places).map_err(|why| {
@@ -83,6 +84,38 @@ pub(super) fn check(args: &Args, into: &Path, planned: &Planned, places: &[Place
         }
     }
     Ok(())
+}
+
+/// A data directory that was copied or renamed still links to the tablespaces of the original.
+fn reject_foreign(args: &Args, into: &Path, places: &[Placed]) -> Result<(), Failure> {
+    let own_file = into.canonicalize().unwrap_or_default().join("pg_hba.conf");
+    let setting = format!(
+        "hba_file = {}",
+        pg_quote::setting(&own_file.display().to_string())
+    );
+    let has_setting =
+        |name| limits::read_to_string(into.join(name)).is_ok_and(|text| text.contains(&setting));
+    let is_original = repository::is_interrupted(into)
+        || ["pgctl.conf", "postgresql.auto.conf"]
+            .into_iter()
+            .any(has_setting);
+    let is_mapped = |place: &Placed| args.tablespace_map.iter().any(|remap| remap.target() == place.to);
+    let is_used = |place: &Placed| std::fs::read_dir(&place.to).is_ok_and(|mut files| files.next().is_some());
+    match places
+        .iter()
+        .find(|place| !is_original && !is_mapped(place) && is_used(place))
+    {
+        None => Ok(()),
+        Some(place) => Err(refused(
+            "no-place",
+            format!(
+                "tablespace {} at \"{}\" may belong to another data directory",
+                place.oid,
+                place.to.display()
+            ),
+            "Specify its location with --tablespace-map, either this one to overwrite it or another.",
+        )),
+    }
 }
 
 /// What is needed and what is free; nothing as long as nobody has said where to.

@@ -1,5 +1,6 @@
 //! `pgctl wal get`: the restore_command of a restored server.
 
+use super::read_ahead;
 use crate::failure::Failure;
 use crate::repositories::Which;
 use repository::{Error, Fetched, RecoveryOrder, Repository, WalName};
@@ -11,7 +12,13 @@ const BUDGET: Duration = Duration::from_secs(60);
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
-pub async fn run(which: &Which, order: &Path, name: &str, path: &Path) -> Result<(), Failure> {
+pub async fn run(
+    which: &Which,
+    order: &Path,
+    name: &str,
+    path: &Path,
+    is_background: bool,
+) -> Result<(), Failure> {
     let stop = |message: String| Failure::StopRecovery { message };
     let name = match WalName::parse(name) {
         Some(name) => name,
@@ -26,6 +33,17 @@ pub async fn run(which: &Which, order: &Path, name: &str, path: &Path) -> Result
     let plan: RecoveryOrder = serde_json::from_slice(&text)
         .map_err(|error| stop(format!("invalid restore plan \"{}\": {error}", order.display())))?;
     let data = order.parent().unwrap_or(Path::new("."));
+    if let WalName::Segment(segment) = name {
+        if is_background {
+            return read_ahead::serve(which, plan, segment, data).await;
+        }
+        if !plan.after(segment, 1).is_empty() {
+            read_ahead::ensure_started(data);
+        }
+        if read_ahead::request(segment, path, data) {
+            return Ok(());
+        }
+    }
     let begun = Instant::now();
     let mut pause = FIRST_PAUSE;
     loop {

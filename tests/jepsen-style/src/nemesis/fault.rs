@@ -68,6 +68,7 @@ faults! {
     FreezeNode "freeze-node" Pause "every process of a node is frozen"
     Isolate "isolate" Partition "a node is cut off from everybody"
     IsolatePeers "isolate-peers" Partition "a node is cut off from the other nodes; clients still reach it"
+    Outage "outage" Partition "no node reaches another; clients reach them all"
     Halves "halves" Partition "the nodes fall into a minority and a majority"
     Ring "ring" Partition "each node sees only its two neighbours (5 nodes)"
     Mute "mute" Partition "a node hears and is not heard"

@@ -13,6 +13,12 @@ pub fn make(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<St
     match fault {
         Fault::Isolate | Fault::Flapping => cluster.isolate(node)?,
         Fault::IsolatePeers => cluster.isolate_from_peers(node)?,
+        Fault::Outage => {
+            names
+                .iter()
+                .try_for_each(|name| cluster.isolate_from_peers(name))?;
+            return Ok("everybody".to_owned());
+        }
         Fault::Mute => cluster.mute(node)?,
         Fault::Deafen => cluster.deafen(node)?,
         Fault::OneWay => {

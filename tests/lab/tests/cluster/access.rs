@@ -58,6 +58,7 @@ const OPERATOR: &[&str] = &[
     "Upgrade/Compare",
 ];
 const ADMIN: &[&str] = &[
+    "Control/CheckReachability",
     "Control/ChangeSettings",
     "Control/AddMember",
     "Control/RemoveMember",

@@ -17,6 +17,19 @@ pub fn place(lab: &Lab) -> Result<PathBuf> {
     Ok(path)
 }
 
+/// The directories of the incarnations in a repository.
+pub fn incarnations(repository: &Path) -> Result<Vec<PathBuf>> {
+    let clusters = fs::read_dir(repository)?.flatten();
+    let below = clusters
+        .filter_map(|cluster| fs::read_dir(cluster.path()).ok())
+        .flatten()
+        .flatten();
+    Ok(below
+        .map(|it| it.path())
+        .filter(|path| path.join("wal").is_dir())
+        .collect())
+}
+
 /// Where a copy is restored to: a machine that has nothing but the programs, and that knows of no agent.
 pub(crate) struct Rescue {
     lab: Lab,

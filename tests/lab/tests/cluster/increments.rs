@@ -4,7 +4,7 @@ use crate::archive::{Rescue, archived_up_to_now, place};
 use crate::orders::events;
 use crate::scene::in_sync;
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, DEADLINE, Lab, binaries, sql, wait_until};
+use lab::{Cluster, DEADLINE, Lab, sql, wait_until};
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
@@ -45,12 +45,6 @@ fn verified(program: &Path, rescue: &Rescue) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<()> {
-    let newest = binaries::newest_postgres()?;
-    let makes_increments = lab::require(
-        "postgresql-17",
-        binaries::major_version(&newest) >= 17,
-        "older versions lack incremental backups",
-    );
     let lab = Lab::new()?;
     let repository = place(&lab)?;
     let mut cluster = Cluster::builder(&lab, "chain").repository(&repository).build()?;
@@ -83,19 +77,12 @@ async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<
     }
     let last = chain.backup(&["--incremental"]).await?;
     let of = |backup: &Value, name: &str| backup[name].as_str().unwrap_or_default().to_owned();
-    if makes_increments {
-        ensure!(of(&idle, "parent") == of(&full, "id"), "{idle}");
-        ensure!(of(&last, "parent") == of(&idle, "id"), "{last}");
-        ensure!(
-            last["bytes"].as_u64() < full["bytes"].as_u64(),
-            "{last} is no smaller than {full}"
-        );
-    } else {
-        ensure!(
-            of(&idle, "parent").is_empty() && of(&last, "parent").is_empty(),
-            "{last}"
-        );
-    }
+    ensure!(of(&idle, "parent") == of(&full, "id"), "{idle}");
+    ensure!(of(&last, "parent") == of(&idle, "id"), "{last}");
+    ensure!(
+        last["bytes"].as_u64() < full["bytes"].as_u64(),
+        "{last} is no smaller than {full}"
+    );
     let content = sql::value(address, CONTENT).await?;
     archived_up_to_now(&chain.cluster, &primary).await?;
 
@@ -150,7 +137,7 @@ async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<
         .as_array()
         .context("a list")?
         .len();
-    ensure!(deleted == if makes_increments { 0 } else { 2 }, "{expired}");
+    ensure!(deleted == 0, "{expired}");
     chain.read(&["backup", "unpin", &of(&last, "id")]).await?;
     chain
         .read(&["backup", "expire", "--last", "1", "--grace", "0s"])
@@ -172,7 +159,7 @@ async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<
 }
 
 /// What pg_verifybackup finds wrong, other than what a restore writes and leaves out.
-fn verified_but_for_settings(rescue: &Rescue) -> Result<String> {
+pub(crate) fn verified_but_for_settings(rescue: &Rescue) -> Result<String> {
     let program = rescue.bin_dir.join("pg_verifybackup");
     let said = match verified(&program, rescue) {
         Ok(_) => return Ok(String::new()),
@@ -194,10 +181,6 @@ fn verified_but_for_settings(rescue: &Rescue) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scheduled_backups_are_increments_with_a_full_one_every_so_often() -> Result<()> {
-    if binaries::major_version(&binaries::newest_postgres()?) < 17 {
-        lab::skip("postgresql-17", "older versions lack incremental backups");
-        return Ok(());
-    }
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "nth")
         .data_nodes(1)

@@ -183,7 +183,13 @@ fn a_browser_shows_the_cluster(scene: &Scene) -> Result<()> {
         .map(|node| format!("<td>{}</td>", node.name()));
     let all = names.clone().all(|name| page.contains(&name));
     ensure!(
-        all && page.contains(" is the primary of epoch "),
+        all && [
+            " is the primary of epoch ",
+            "<rect x=",
+            "</td><td class=\"good\">survives"
+        ]
+        .iter()
+        .all(|text| page.contains(text)),
         "{}: {page}\n{}",
         shown.status,
         String::from_utf8_lossy(&shown.stderr)

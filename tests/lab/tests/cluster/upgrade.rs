@@ -63,6 +63,10 @@ async fn agree(cluster: &Cluster) -> Result<()> {
         for node in cluster.nodes() {
             let mut status = status(cluster, node.name()).await?;
             keep_only_check_ids(&mut status)?;
+            for epoch in status["history"].as_array_mut().context("no history")? {
+                // Released agents do not report them.
+                epoch["steps"].take();
+            }
             told.push(["epoch", "timeline", "history", "sync"].map(|key| status[key].clone()));
         }
         let same = told.windows(2).all(|pair| pair[0] == pair[1]);

@@ -1,6 +1,6 @@
 //! Everything that is not a row moves with the clients, or is named. `pg_dumpall` is the judge.
 
-use crate::archive::place;
+use crate::archive::{incarnations, place};
 use crate::scene::{RECOVERY, Scene, until_value};
 use crate::upgrade_rig::{
     before_an_upgrade, is_replaced, led, locally, logs, new_servers, start, status, two_versions,
@@ -51,7 +51,7 @@ const AFTER_START: &[(&str, &str)] = &[
         "shop",
         "REASSIGN OWNED BY leaver TO staff; DROP ROLE leaver;
          SELECT lo_from_bytea(4711, convert_to(repeat('contract', 200000), 'UTF8')); SELECT setval('restarted', 42, false);
-         COMMENT ON COLUMN note.tenant IS 'größer'; INSERT INTO note DEFAULT VALUES;
+         COMMENT ON CONSTRAINT positive ON DOMAIN amount IS 'changed'; COMMENT ON COLUMN note.tenant IS 'größer'; INSERT INTO note DEFAULT VALUES;
          REFRESH MATERIALIZED VIEW total; REFRESH MATERIALIZED VIEW doubled",
     ),
 ];
@@ -205,6 +205,27 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
         .pgctl_ok(&["backup", "list", "--config", &config])
         .await?;
     ensure!(backups.contains("upgrade-"), "{backups}");
+    let superseded = incarnations(&repository)?
+        .into_iter()
+        .find(|it| it.join("successor").exists());
+    let superseded = superseded.context("the old incarnation names its successor")?;
+    let superseded = superseded.file_name().unwrap_or_default().display().to_string();
+    let expire = [
+        "backup",
+        "expire",
+        "--config",
+        &config,
+        "--incarnation",
+        &superseded,
+        "--last",
+        "1",
+        "--grace",
+        "0s",
+        "-o",
+        "json",
+    ];
+    let expired: Value = serde_json::from_str(&scene.cluster.pgctl_ok(&expire).await?)?;
+    ensure!(expired[0]["deleted"]["backups"][0].is_string(), "{expired}");
 
     // The files of the nodes still name the old version.
     for name in scene.cluster.names() {

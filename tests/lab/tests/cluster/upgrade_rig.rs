@@ -169,8 +169,11 @@ pub fn locally(lab: &Lab, node: &Node, port: u16, query: &str) -> Result<String>
 
 /// Checks that the cluster has its original name and ports, and runs only the new version.
 pub async fn is_replaced(scene: &Scene) -> Result<()> {
+    is_replaced_by(scene, binaries::major_version(&two_versions()?.1)).await
+}
+
+pub async fn is_replaced_by(scene: &Scene, major: u32) -> Result<()> {
     let name = scene.cluster.nodes()[0].config.cluster.name.as_str();
-    let major = binaries::major_version(&two_versions()?.1);
     let cluster: Value = serde_json::from_str(&scene.cluster.pgctl_ok(&["list", "-o", "json"]).await?)?;
     ensure!(cluster["name"] == name, "{cluster}");
     for server in scene.cluster.pg_addresses() {

@@ -11,7 +11,12 @@ use std::process::Command;
 /// Shell blocks that no scenario step runs: the page, a text in the block, and the reason.
 const EXCUSED_BLOCKS: &[(&str, &str, &str)] = &[
     ("README.md", "make test", "starts this test suite"),
-    ("README.md", "make install", "run by the install action"),
+    ("docs/installation.md", "cargo install", "builds for too long"),
+    (
+        "docs/installation.md",
+        "make install",
+        "run by the install action",
+    ),
     ("docs/operations.md", "make install", "run by installing.rs"),
     ("docs/existing-server.md", "--check-config", "run by existing.rs"),
     ("docs/existing-server.md", "disable --now", "run by existing.rs"),

@@ -8,16 +8,17 @@ use lab::wait_until;
 
 const PAGE: &str = "docs/existing-server.md";
 const SECRET: &str = "/etc/pgctl/cluster.key";
-const VERSION: &str = "15";
+/// Prints the major version that the distribution ships.
+const VERSION: &str = "ls /usr/lib/postgresql | head -n1";
 /// The address that follows the primary.
 const FOLLOWS: &str = "10.0.0.100";
 
 /// As people have set theirs: some in a file of their own, some with `ALTER SYSTEM`.
 const IN_USE: &str = "
 rm -rf /etc/postgresql/* # this machine's own are not the test's
-pg_createcluster 15 main -- --data-checksums --locale=C.UTF-8 --encoding=UTF8 >/dev/null
-echo 'wal_level = logical' > /etc/postgresql/15/main/conf.d/changes.conf
-echo 'host app app 10.0.0.0/24 scram-sha-256' >> /etc/postgresql/15/main/pg_hba.conf
+pg_createcluster $version main -- --data-checksums --locale=C.UTF-8 --encoding=UTF8 >/dev/null
+echo 'wal_level = logical' > /etc/postgresql/$version/main/conf.d/changes.conf
+echo 'host app app 10.0.0.0/24 scram-sha-256' >> /etc/postgresql/$version/main/pg_hba.conf
 systemctl enable --now postgresql
 sudo -u postgres psql -qc 'ALTER SYSTEM SET max_connections = 133'
 systemctl restart postgresql
@@ -25,9 +26,9 @@ sudo -u postgres psql -qc \"CREATE ROLE app LOGIN PASSWORD 'x'\" -c 'CREATE DATA
 sudo -u postgres psql -qd app -c 'CREATE TABLE kept AS SELECT 42 AS answer' \
   -c \"SELECT pg_create_logical_replication_slot('reader', 'test_decoding')\" >/dev/null";
 
-fn node_file(number: u8) -> String {
+fn node_file(number: u8, version: &str) -> String {
     let data = match number {
-        1 => format!("/var/lib/postgresql/{VERSION}/main"),
+        1 => format!("/var/lib/postgresql/{version}/main"),
         _ => "/var/lib/postgresql/main".to_owned(),
     };
     format!(
@@ -36,7 +37,7 @@ fn node_file(number: u8) -> String {
          {{ name = \"n2\", peer = \"10.0.0.2:7432\" }},\n]\n\
          [peer]\nlisten = \"10.0.0.{number}:7432\"\n[security]\nsecret_file = \"{SECRET}\"\n\
          [http]\nlisten = \"10.0.0.{number}:8008\"\n\
-         [postgres]\ndata_dir = \"{data}\"\nbin_dir = \"/usr/lib/postgresql/{VERSION}/bin\"\n\
+         [postgres]\ndata_dir = \"{data}\"\nbin_dir = \"/usr/lib/postgresql/{version}/bin\"\n\
          listen = \"0.0.0.0:5432\"\nadvertise = \"10.0.0.{number}:5432\"\nhba = [\"host all all 10.0.0.0/24 trust\"]\n\
          socket_dir = \"/run/postgresql\"\n[address]\nprimary = [\"{FOLLOWS}/24\"]\ninterface = \"host0\"\n"
     )
@@ -50,12 +51,13 @@ async fn a_server_that_was_there_before_becomes_the_primary() -> Result<()> {
         machine.boot().await?;
     }
     let [first, second] = &machines;
-    let install = block("README.md", "make install")?;
+    let install = block("docs/installation.md", "make install")?;
     let install = install.lines().next().unwrap_or_default();
-    first.run(IN_USE)?;
+    let version = first.run(VERSION)?.trim().to_owned();
+    first.run(&format!("version={version}{IN_USE}"))?;
     for (machine, number) in [(first, 1), (second, 2)] {
         machine.run(install)?;
-        machine.write("/etc/pgctl/node.toml", &node_file(number), 0o640)?;
+        machine.write("/etc/pgctl/node.toml", &node_file(number, &version), 0o640)?;
     }
     first.run(&format!("umask 077; pgctl secret new > {SECRET}"))?;
     second.write(SECRET, &first.run(&format!("cat {SECRET}"))?, 0o600)?;

@@ -117,7 +117,7 @@ const SECRET: &str = "/etc/pgctl/cluster.key";
 
 /// The first two as the README says. The third has an installation of the first release, with new programs, and no secret.
 fn install(machines: &[Machine<'_>]) -> Result<()> {
-    let commands = block("README.md", "make install")?;
+    let commands = block("docs/installation.md", "make install")?;
     // The file is made on the first node, and copied to the others.
     let elsewhere: String = commands
         .lines()

@@ -1,4 +1,4 @@
-//! Runs the files in `scenarios/` on machines that are installed as the README describes.
+//! Runs the files in `scenarios/` on machines that are installed as the manual describes.
 
 use super::machine::{Machine, PATIENCE, SHARED};
 use super::manual::block;
@@ -21,11 +21,11 @@ macro_rules! scenarios {
     };
 }
 
-scenarios!(backups, databases, operations, sites, upgrade);
+scenarios!(backups, databases, operations, packages, sites, upgrade);
 
 const SECRET: &str = "/etc/pgctl/cluster.key";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The README's editing step. The longer lease suits a busy machine. A scenario adds its own changes in `edit.sh`.
+/// The manual's editing step. The longer lease suits a busy machine. A scenario adds its own changes in `edit.sh`.
 const EDITOR: &str = r#"#!/bin/sh -e
 n=$(hostname)
 sed -i "s/^name = \"n1\"/name = \"$n\"/; s/^listen = \"10.0.0.1:/listen = \"10.0.0.${n#n}:/
@@ -105,8 +105,9 @@ fn run_and_check(machine: &Machine<'_>, step: &Step) -> Result<()> {
     let newest = binaries::newest_postgres()?;
     // Variables persist between the steps on a machine, as in one shell.
     let script = format!(
-        "set -a; touch /variables; . /variables; cd {SHARED}; NEWEST_BIN_DIR='{}'\n{}\nexport -p > /variables",
+        "set -a; touch /variables; . /variables; SOURCE=$(pwd -P); cd {SHARED}; NEWEST_BIN_DIR='{}' PATRONI_BIN_DIR='{}'\n{}\nexport -p > /variables",
         newest.display(),
+        std::env::var("PGCTL_TEST_PATRONI").unwrap_or_default(),
         step.script
     );
     let output = machine.run_in_terminal(&script)?;
@@ -124,16 +125,16 @@ fn run_and_check(machine: &Machine<'_>, step: &Step) -> Result<()> {
     Ok(())
 }
 
-/// Runs the README's block. The first node creates the secret, and the others copy it.
+/// Runs the manual installation. The first node creates the secret, and the others copy it.
 fn install(machine: &Machine<'_>) -> Result<()> {
     machine.write("/usr/local/bin/edit-node", EDITOR, 0o755)?;
     machine.write("/usr/local/bin/sql", SQL, 0o755)?;
-    let commands = block("README.md", "make install")?;
+    let commands = block("docs/installation.md", "make install")?;
     let script = if machine.name == "n1" {
         format!("{commands}cp -p {SECRET} {SHARED}")
     } else {
         let create = commands.lines().find(|line| line.contains(SECRET));
-        let create = create.context("the README creates no secret")?;
+        let create = create.context("the manual creates no secret")?;
         commands.replace(create, &format!("cp -p {SHARED}/cluster.key {SECRET}"))
     };
     machine.run(&script).map(drop)

@@ -19,6 +19,8 @@ const WELL: Duration = Duration::from_millis(750);
 pub(super) const ASK_AGAIN: Duration = Duration::from_millis(300);
 /// How old a voter's word about its promise may be.
 const BOUND_FRESH: Duration = Duration::from_millis(1_000);
+/// After an outage, a suspended primary has this long to resume its lease.
+const FIRST_CHANCE: Duration = Duration::from_millis(500);
 
 /// What is wrong with the holder.
 enum Trouble {
@@ -285,6 +287,11 @@ fn lease_over(view: &CoordinatorView<'_>) -> bool {
         .bound
         .iter()
         .filter(|(_, (at, bound))| bound.is_zero() && view.now.since(*at) <= BOUND_FRESH)
+        .filter(|(_, (at, _))| {
+            view.memory
+                .reconnected
+                .is_none_or(|since| at.since(since) >= FIRST_CHANCE)
+        })
         .map(|(node, _)| *node)
         .collect();
     view.state.voters.majority(&free)

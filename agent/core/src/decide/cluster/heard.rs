@@ -2,6 +2,7 @@
 
 use super::CoordinatorMemory;
 use crate::cluster::ClusterState;
+use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::time::MonoTime;
 use crate::view::{ClusterView, PgObservation, Server};
@@ -10,6 +11,10 @@ use std::time::Duration;
 
 /// How much longer than its last word of its WAL a holder may be known to have lived. It reports several times in that time.
 const WORD_HOLDS: Duration = Duration::from_millis(1_000);
+/// A voter that reported or answered within this time is in contact.
+const IN_CONTACT: Duration = Duration::from_millis(500);
+/// A longer loss of contact is an outage. The election of a Raft leader takes less.
+const OUTAGE: Duration = Duration::from_millis(1_250);
 
 /// How far the holder's WAL is known to reach, and how old that knowledge is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +38,25 @@ impl Word {
 }
 
 impl CoordinatorMemory {
+    /// Tracks the contact with a majority of the voters. Call it before each decision.
+    pub fn track_contact(&mut self, me: NodeId, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
+        let reported = reports.reports.iter().map(|(node, (at, _))| (*node, *at));
+        let answered = self.bound.iter().map(|(node, (at, _))| (*node, *at));
+        let recent = reported
+            .chain(answered)
+            .filter(|(_, at)| now.since(*at) <= IN_CONTACT);
+        if state
+            .voters
+            .majority(&recent.map(|(node, _)| node).chain([me]).collect())
+            && self
+                .contact
+                .replace(now)
+                .is_some_and(|before| now.since(before) > OUTAGE)
+        {
+            self.reconnected = Some(now);
+        }
+    }
+
     /// Takes note of what the newest reports say.
     pub fn hear(&mut self, state: &ClusterState, reports: &ClusterView) {
         for (at, report) in reports.reports.values() {

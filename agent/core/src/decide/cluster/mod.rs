@@ -66,6 +66,12 @@ pub struct CoordinatorMemory {
     pub stonith: Option<StonithProgress>,
     /// Since when nothing was heard of a claimed duty.
     pub duty_silent_since: BTreeMap<DutyKind, MonoTime>,
+    /// When a majority of the voters was last heard from.
+    #[serde(default)]
+    pub contact: Option<MonoTime>,
+    /// When that contact was restored after an outage.
+    #[serde(default)]
+    pub reconnected: Option<MonoTime>,
     /// What was heard of the holder of the newest epoch.
     #[serde(default)]
     pub word: Word,
@@ -190,7 +196,32 @@ impl CoordinatorView<'_> {
 
     /// Has a grant committed that these gates let through.
     fn grant(&self, change: EpochChange, gates: &[Reason]) -> ClusterAction {
-        let change = change.decided_in(&self.state, gates);
+        let mut change = change.decided_in(&self.state, gates);
+        // Agents of an earlier level would drop the field.
+        if let Some(decided) = change.decided.as_mut().filter(|_| self.state.level >= 3) {
+            decided.steps = self.steps();
+        }
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
+    }
+
+    /// The steps up to now whose beginning this coordinator has seen.
+    fn steps(&self) -> Vec<(String, u64)> {
+        let Some(round) = &self.memory.round else {
+            return Vec::new();
+        };
+        let first = match self.memory.switchover_since {
+            Some(since) => Some(("shutdown", since)),
+            None => self
+                .memory
+                .word
+                .lived
+                .filter(|_| self.memory.receipt.is_none())
+                .map(|at| ("lease expiration", at)),
+        };
+        let first = first.and_then(|(name, since)| Some((name, round.started.0.checked_sub(since.0)?)));
+        let steps = first
+            .into_iter()
+            .chain([("pledges", self.now.0.saturating_sub(round.started.0))]);
+        steps.map(|(name, ms)| (name.to_owned(), ms)).collect()
     }
 }

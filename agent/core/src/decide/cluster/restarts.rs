@@ -228,9 +228,16 @@ fn hand_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Next {
     if let Some(last) = last.filter(|last| last.request == request) {
         return end(view, format!("could not switch over: {}", last.message));
     }
-    // The state repeats its first answer to a request, so a rejection is final.
-    if let Some((_, Err(rejected))) = view.state.requests.iter().find(|(seen, _)| *seen == request) {
-        return end(view, format!("could not switch over: {rejected}"));
+    // The state repeats its first answer to a request, so the switchover cannot be requested again.
+    match view.state.requests.iter().find(|(seen, _)| *seen == request) {
+        Some((_, Err(rejected))) => return end(view, format!("could not switch over: {rejected}")),
+        Some((_, Ok(_))) => {
+            return end(
+                view,
+                "the node became the primary again before its restart".to_owned(),
+            );
+        }
+        None => {}
     }
     if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
         let next = "The restart continues afterward.";

@@ -45,7 +45,7 @@ const HAND_OVER_EVERY_MS: u64 = 60_000;
 /// busy loop could keep from being current but the probes, so it can be asked beside the loop.
 #[must_use]
 pub fn give_way(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
-    if !serves_under_lease(view) || hands_off(view).is_some() {
+    if !serves_under_lease(view) || view.lease.just_resumed || hands_off(view).is_some() {
         return None;
     }
     let epoch = view.state.epoch;

@@ -90,6 +90,12 @@ pub struct LeaseView {
     pub fenced: Epoch,
     /// Why this node has no guard, and so no lease; `None` while it has one, or needs none.
     pub unguarded: Option<String>,
+    /// The lease has expired and the server is frozen, but the lease can resume.
+    #[serde(default)]
+    pub suspended: bool,
+    /// The server was frozen until a moment ago, so its probes are still late.
+    #[serde(default)]
+    pub just_resumed: bool,
 }
 
 /// What the driver remembers between two looks. Losing it costs time, never safety.

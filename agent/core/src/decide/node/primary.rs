@@ -15,6 +15,14 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         return end;
     }
     match &view.pg.server {
+        Server::Primary(_) | Server::Unresponsive { .. } if view.lease.suspended && !fenced => {
+            let reason = Reason::shut(
+                "lease-valid",
+                format!("the lease for epoch {epoch} has expired, and the server is suspended"),
+                "Restore the network between the agents. The server resumes if no other node has taken over.",
+            );
+            yields(view).unwrap_or_else(|| Decision::wait("suspended", reason))
+        }
         Server::NoData if !fenced => Decision::act(
             "holder-lost-its-data",
             NodeAction::Fence {

@@ -183,7 +183,7 @@ fn patronis_names_are_there_for_whoever_asks() {
         ("patroni_xlog_location", "8192", "0"),
         ("patroni_xlog_replayed_location", "0", "7936"),
         ("patroni_postgres_server_version", "150018", "150018"),
-        ("patroni_version", "100", "100"),
+        ("patroni_version", "40100", "40100"),
     ] {
         let found = [series(&primary, name), series(&standby, name)];
         let expected = [Some(on_primary.to_owned()), Some(on_standby.to_owned())];

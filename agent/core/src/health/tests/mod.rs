@@ -1,6 +1,7 @@
 mod bodies;
 mod interruptions;
 mod rig;
+mod safety;
 
 use crate::cluster::Pause;
 use crate::health::*;

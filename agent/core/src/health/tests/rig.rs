@@ -146,6 +146,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         archive: None,
         level: 0,
         open_port: None,
+        silences_ms: Vec::new(),
         progress: None,
         work: Vec::new(),
     }
@@ -177,6 +178,9 @@ pub(super) fn view() -> ClusterView {
 
 pub(super) fn snapshot(node: NodeId, server: Server) -> HealthSnapshot {
     HealthSnapshot {
+        patroni_compatible: false,
+        taken: Default::default(),
+        server_started: None,
         node,
         name: state().name_of(node),
         state: Arc::new(state()),

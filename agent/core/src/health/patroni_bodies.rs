@@ -1,0 +1,56 @@
+//! The responses whose format differs from Patroni's, in Patroni's format.
+
+use super::HealthSnapshot;
+use crate::cluster::SyncMode;
+use crate::time::WallTime;
+use serde_json::{Value, json};
+
+/// The Patroni release whose API the agent follows. Monitoring tools choose the expected fields by this version.
+pub(super) const VERSION: &str = "4.1.0";
+pub(super) const VERSION_NUMBER: f64 = 40_100.0;
+
+pub(super) fn time(at: WallTime) -> String {
+    let time = crate::units::utc((at.0 / 1000).cast_signed());
+    time.strftime("%Y-%m-%dT%H:%M:%S+00:00").to_string()
+}
+
+/// For each change of primary: the timeline that ended, where, why, when, and the new primary.
+pub(super) fn history(snapshot: &HealthSnapshot) -> Value {
+    let history = &snapshot.state.history;
+    let changes = history
+        .iter()
+        .zip(history.iter().skip(1))
+        .map(|(before, record)| {
+            let lsn = record.position.map(|position| position.lsn.0);
+            json!([
+                before.timeline,
+                lsn,
+                record.why,
+                time(record.granted_at),
+                record.holder_name
+            ])
+        });
+    Value::Array(changes.collect())
+}
+
+/// The dynamic configuration, as far as the cluster settings have an equivalent.
+pub(super) fn config(snapshot: &HealthSnapshot) -> Value {
+    let settings = &snapshot.state.settings;
+    let own = super::body::settings(snapshot);
+    let or = |value: &Value, empty: Value| if value.is_null() { empty } else { value.clone() };
+    json!({
+        "ttl": settings.timing.promise().as_millis().div_ceil(1000),
+        "loop_wait": settings.timing.renew_ms.div_ceil(1000),
+        "maximum_lag_on_failover": settings.max_lag_bytes,
+        "synchronous_mode": if settings.sync_mode == SyncMode::Async { json!(false) } else { json!("quorum") },
+        "synchronous_mode_strict": settings.sync_mode == SyncMode::Strict,
+        "synchronous_node_count": snapshot.state.standbys_wanted(),
+        "pause": snapshot.state.pause.is_some(),
+        "postgresql": {
+            "use_pg_rewind": true,
+            "use_slots": true,
+            "parameters": or(&own["postgres"]["parameters"], json!({})),
+            "pg_hba": or(&own["postgres"]["hba"], json!([])),
+        },
+    })
+}

@@ -1,0 +1,250 @@
+//! Answers "is the cluster safe right now?" for `/ui`, `pgctl top` and `pgctl status`.
+//!
+//! This predicts what the coordinator would do, and decides nothing. Its texts contain only node and site names, because
+//! the HTTP port shows them without authentication.
+
+use crate::cluster::{ClusterState, DutyKind, DutyOutcome, MemberKind, SyncMode};
+use crate::decide::node::AILMENTS;
+use crate::ids::NodeId;
+use crate::time::WallTime;
+use crate::view::{NodeReport, Recoverable, Server};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// WAL that waits for longer than this is a warning.
+const ARCHIVE_DELAY_MS: u64 = 300_000;
+
+/// The result of [`assess`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Safety {
+    /// Clients can write, or a standby cluster follows its source.
+    pub available: bool,
+    pub warnings: Vec<String>,
+    pub losses: Vec<Loss>,
+    pub recoverable: Option<Recoverable>,
+    pub last_drill: Option<WallTime>,
+}
+
+/// The consequence of losing a node or a site.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Loss {
+    pub lost: String,
+    /// Writes continue without an operator.
+    pub survived: bool,
+    pub consequence: &'static str,
+}
+
+struct Cluster<'a> {
+    state: &'a ClusterState,
+    /// Only the recent ones.
+    reports: BTreeMap<NodeId, &'a NodeReport>,
+}
+
+/// `recent` returns a node's report unless that node is silent.
+#[must_use]
+pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a NodeReport>) -> Safety {
+    let reports = state
+        .members
+        .keys()
+        .filter_map(|node| Some((*node, recent(*node)?)));
+    let cluster = Cluster {
+        state,
+        reports: reports.collect(),
+    };
+    let mut groups: Vec<(String, BTreeSet<NodeId>)> = Vec::new();
+    let mut sites: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
+    for (node, member) in &state.members {
+        if cluster.reports.contains_key(node) {
+            groups.push((member.name.clone(), BTreeSet::from([*node])));
+        }
+        if let Some(site) = state.tags_of(*node).get("site") {
+            sites.entry(format!("site {site}")).or_default().insert(*node);
+        }
+    }
+    let nodes = groups.len();
+    if sites.len() > 1 {
+        groups.extend(sites);
+    }
+    let available = cluster.is_available();
+    let losses = groups.into_iter().filter(|_| available).map(|(lost, nodes)| {
+        let result = cluster.after_losing(&nodes);
+        Loss {
+            lost,
+            survived: result.is_ok(),
+            consequence: result.unwrap_or_else(|why| why),
+        }
+    });
+    let losses: Vec<Loss> = losses.collect();
+    let mut warnings = cluster.warnings();
+    // With two sites, one of them always has the majority.
+    let fatal: Vec<&str> = losses
+        .iter()
+        .take(nodes)
+        .filter(|loss| !loss.survived)
+        .map(|loss| loss.lost.as_str())
+        .collect();
+    if !fatal.is_empty() {
+        warnings.push(format!(
+            "the cluster would not survive the loss of {}",
+            fatal.join(" or ")
+        ));
+    }
+    let archive = cluster.holder().and_then(|report| report.archive.as_ref());
+    Safety {
+        available,
+        warnings,
+        losses,
+        recoverable: archive.and_then(|archive| archive.recoverable.clone()),
+        last_drill: state
+            .duties
+            .last_done
+            .get(&DutyKind::Drill)
+            .map(|record| record.ended),
+    }
+}
+
+impl Cluster<'_> {
+    fn holder(&self) -> Option<&NodeReport> {
+        self.reports.get(&self.state.holder?).copied()
+    }
+
+    fn is_available(&self) -> bool {
+        if self.state.follows_another_site() {
+            return self.reports.keys().any(|node| self.is_streaming(*node));
+        }
+        let held = self.holder().and_then(|report| report.holder);
+        held.is_some_and(|held| held.epoch == self.state.epoch && held.gate_open && !held.left.is_zero())
+    }
+
+    fn is_streaming(&self, node: NodeId) -> bool {
+        let server = self
+            .reports
+            .get(&node)
+            .and_then(|report| report.pg.as_ref())
+            .map(|pg| &pg.server);
+        matches!(server, Some(Server::Standby(it)) if it.receiver.as_ref().is_some_and(|it| it.streaming))
+    }
+
+    fn after_losing(&self, lost: &BTreeSet<NodeId>) -> Result<&'static str, &'static str> {
+        let state = self.state;
+        let remains = |node: &NodeId| self.reports.contains_key(node) && !lost.contains(node);
+        let has_majority =
+            |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|node| remains(node)).count() > voters.len();
+        if !state.voters.sets.iter().all(has_majority) {
+            return Err("no majority remains");
+        }
+        let standbys = state
+            .members
+            .keys()
+            .filter(|node| remains(node) && self.is_streaming(**node));
+        let standbys: Vec<NodeId> = standbys.copied().collect();
+        let Some(holder) = state.holder.filter(|_| !state.follows_another_site()) else {
+            return if standbys.is_empty() {
+                Err("no standby remains")
+            } else {
+                Ok("replication continues")
+            };
+        };
+        let fails_over = lost.contains(&holder);
+        let rule = state.sync_rule().filter(|rule| rule.k > 0);
+        if fails_over {
+            let is_eligible = |node: &NodeId| {
+                state.may_take_over(*node)
+                    && !state.maintenance.contains(node)
+                    && !state.fenced.contains_key(node)
+            };
+            if state.pause.is_some() {
+                return Err("automatic failover is paused");
+            }
+            if !standbys.iter().any(is_eligible) {
+                return Err("no standby can be promoted");
+            }
+            let is_proven = match rule {
+                Some(rule) => rule.members.iter().filter(|node| !remains(node)).count() < rule.k as usize,
+                None => state.settings.sync_mode == SyncMode::Async,
+            };
+            if !is_proven {
+                return Err("no remaining standby is known to have every commit");
+            }
+        }
+        let confirming = standbys
+            .iter()
+            .filter(|node| state.may_be_waited_for(**node))
+            .count();
+        let is_short = confirming < state.standbys_wanted() as usize + usize::from(fails_over);
+        match (state.settings.sync_mode, fails_over, is_short) {
+            (SyncMode::Async, true, _) => Ok("automatic failover, which can lose recent commits"),
+            (SyncMode::Strict, _, true) => Err("too few synchronous standbys remain for strict mode"),
+            (SyncMode::Quorum, true, true) => {
+                Ok("automatic failover without data loss, then fewer copies of each commit")
+            }
+            (SyncMode::Quorum, false, true) => Ok("writes continue, with fewer copies of each commit"),
+            (_, true, _) => Ok("automatic failover without data loss"),
+            (_, false, _) => Ok("writes continue"),
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let state = self.state;
+        let mut warnings = Vec::new();
+        for (node, member) in &state.members {
+            let mut warn =
+                |holds: bool, what: &str| warnings.extend(holds.then(|| format!("{} {what}", member.name)));
+            let Some(report) = self.reports.get(node) else {
+                warn(true, "is not responding");
+                continue;
+            };
+            let is_standby = member.kind == MemberKind::Data && state.holder != Some(*node);
+            warn(is_standby && !self.is_streaming(*node), "is not streaming");
+            let is_unhealthy = report
+                .explain
+                .iter()
+                .any(|reason| !reason.open && AILMENTS.contains(&reason.id.as_str()));
+            warn(is_unhealthy, "fails a health probe");
+            let is_archived = self.reports.values().any(|report| report.archive.is_some());
+            warn(
+                is_archived && member.kind == MemberKind::Data && report.archive.is_none(),
+                "has no backup repository",
+            );
+            let waiting = report
+                .archive
+                .as_ref()
+                .and_then(|archive| archive.oldest_ready_ms);
+            warn(
+                waiting > Some(ARCHIVE_DELAY_MS),
+                "has not archived its WAL for over 5 minutes",
+            );
+        }
+        let mut warn = |holds: bool, what: &str| warnings.extend(holds.then(|| what.to_owned()));
+        warn(state.pause.is_some(), "automatic failover is paused");
+        warn(
+            state.clients.refused.is_some(),
+            "this cluster is rejecting clients during a major upgrade",
+        );
+        let is_short = state
+            .sync_rule()
+            .is_some_and(|rule| rule.k < state.standbys_wanted());
+        warn(
+            is_short && state.settings.sync_mode != SyncMode::Async,
+            "commits wait for fewer standbys than configured",
+        );
+        if let Some(archive) = self.holder().and_then(|report| report.archive.as_ref()) {
+            warn(archive.missing_segments > Some(0), "the WAL archive has gaps");
+            warn(
+                archive.missing_segments.is_some() && archive.recoverable.is_none(),
+                "there is no complete backup",
+            );
+        }
+        for (kind, what) in [
+            (DutyKind::Backup, "the last scheduled backup failed"),
+            (DutyKind::Drill, "the last scheduled restore drill failed"),
+            (DutyKind::Verify, "the last scheduled backup verification failed"),
+        ] {
+            let last = state.duties.records.iter().rfind(|record| record.kind == kind);
+            warn(
+                last.is_some_and(|record| matches!(record.outcome, DutyOutcome::Failed | DutyOutcome::Alarm)),
+                what,
+            );
+        }
+        warnings
+    }
+}

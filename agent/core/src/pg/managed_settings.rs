@@ -1,0 +1,67 @@
+//! The PostgreSQL parameters whose values the agent decides, for tools that must know them without a server.
+
+/// The agent always sets these.
+const OWNED: [&str; 27] = [
+    "allow_alter_system",
+    "cluster_name",
+    "config_file",
+    "data_directory",
+    "external_pid_file",
+    "fsync",
+    "full_page_writes",
+    "hba_file",
+    "hot_standby",
+    "ident_file",
+    "listen_addresses",
+    "max_slot_wal_keep_size",
+    "pgctl.clients",
+    "pgctl.standby_cluster",
+    "port",
+    "primary_conninfo",
+    "primary_slot_name",
+    "promote_trigger_file",
+    "recovery_init_sync_method",
+    "recovery_min_apply_delay",
+    "recovery_target_timeline",
+    "restart_after_crash",
+    "synchronized_standby_slots",
+    "synchronous_standby_names",
+    "unix_socket_directories",
+    "wal_keep_segments",
+    "wal_log_hints",
+];
+const MINIMUMS: [(&str, u64); 5] = [
+    ("max_replication_slots", 16),
+    ("max_wal_senders", 16),
+    ("reserved_connections", 3),
+    ("superuser_reserved_connections", 5),
+    ("wal_keep_size", 256),
+];
+
+/// Why the agent would not use `value` for the parameter `name`, if it would not.
+#[must_use]
+pub fn overrides_setting(name: &str, value: &str) -> Option<String> {
+    let (name, value) = (name.to_ascii_lowercase(), value.trim());
+    let is_any_of = |values: &[&str]| values.iter().any(|it| it.eq_ignore_ascii_case(value));
+    if let Some((_, minimum)) = MINIMUMS.iter().find(|(known, _)| *known == name) {
+        let mib = || Some(crate::units::Unit::Bytes.parse(value).ok()? >> 20);
+        let is_enough = value
+            .parse()
+            .ok()
+            .or_else(mib)
+            .is_some_and(|number: u64| number >= *minimum);
+        let unit = if name == "wal_keep_size" { "MB" } else { "" };
+        return (!is_enough).then(|| format!("the agent uses at least {minimum}{unit}"));
+    }
+    let why = match name.as_str() {
+        "max_slot_wal_keep_size" => "use the cluster setting slot_budget_bytes",
+        "recovery_min_apply_delay" => "use the node tag \"delay\"",
+        "wal_level" if !is_any_of(&["replica", "logical"]) => "the agent uses \"replica\"",
+        "synchronous_commit" if !is_any_of(&["on", "remote_apply"]) => {
+            "the agent uses \"on\"; set it per role or database"
+        }
+        name if OWNED.contains(&name) => "the agent manages this parameter",
+        _ => return None,
+    };
+    Some(why.to_owned())
+}

@@ -1,0 +1,108 @@
+//! An expired lease that freezes the server, and can resume.
+
+use crate::clock::MS;
+use crate::event::Event;
+use crate::mutants::Mutant;
+use crate::postgres::Run;
+use crate::world::World;
+use agent_core::cluster::StonithMode;
+use agent_core::ids::Epoch;
+use agent_core::lease::RenewAnswer;
+use std::time::Duration;
+
+const SUSPENSION: Duration = Duration::from_secs(10);
+
+impl World {
+    /// Asks the guard to defer the kill once half of the lease has passed, and cancels that after a renewal.
+    pub fn defer_kill(&mut self, node: usize) {
+        let reading = self.reading(node);
+        let state = self.state(node);
+        let lease = state.settings.timing.lease();
+        if state.settings.stonith != StonithMode::None {
+            return;
+        }
+        let it = &mut self.nodes[node];
+        let holder = it.agent.as_mut().and_then(|agent| agent.holder.as_mut());
+        let (Some(holder), Some(guard)) = (
+            holder,
+            it.guard.as_mut().filter(|_| self.plan.suspends && !it.old),
+        ) else {
+            return;
+        };
+        let Some(deadline) = holder.deadline().filter(|_| it.server.run == Run::Primary) else {
+            return;
+        };
+        let is_at_risk = reading.until_any(deadline) <= lease / 2;
+        let kill_at = if is_at_risk {
+            deadline.plus(SUSPENSION)
+        } else {
+            reading
+        };
+        guard.defer(holder.epoch(), kill_at, reading);
+        holder.allow_suspension(if guard.is_deferred(reading) {
+            SUSPENSION
+        } else {
+            Duration::ZERO
+        });
+    }
+
+    pub fn freeze_soon(&mut self, node: usize) {
+        let delay = self.rng.below(self.plan.settings.timing.fence_ms * MS / 3);
+        self.after(delay, Event::Freeze { node });
+    }
+
+    /// A freeze can fail, for example because a process is outside the control group.
+    pub fn guard_freezes(&mut self, node: usize) {
+        let reading = self.reading(node);
+        let succeeds = !self.rng.chance(100) && self.nodes[node].server.run == Run::Primary;
+        let it = &mut self.nodes[node];
+        let Some(guard) = it
+            .guard
+            .as_mut()
+            .filter(|guard| !it.suspended && guard.must_freeze(reading))
+        else {
+            return;
+        };
+        let epoch = guard.armed().map_or(Epoch(0), |(epoch, _)| epoch);
+        guard.froze(succeeds || self.mutant == Some(Mutant::FailedFreezeIgnored));
+        if succeeds {
+            it.halted = Some(Vec::new());
+            self.tally.count("a server was suspended");
+            self.note(|| format!("n{} guard freezes the server", node + 1));
+        } else if !guard.is_frozen() {
+            self.guard_has_ended(node, epoch);
+        }
+        self.after(MS, Event::Guard { node });
+    }
+
+    /// The server was thawed or killed.
+    pub fn continue_server(&mut self, node: usize) {
+        let Some(held) = self.nodes[node].halted.take() else {
+            return;
+        };
+        if self.nodes[node].server.run == Run::Primary {
+            self.tally.count("a suspended server resumed");
+            self.note(|| format!("n{} server resumes", node + 1));
+        }
+        for event in held {
+            self.after(1, event);
+        }
+    }
+
+    pub fn answer_while_suspended(&mut self, node: usize, epoch: Epoch, answer: RenewAnswer) {
+        let (reading, mutant) = (self.reading(node), self.mutant);
+        let holder = self.agent(node).holder.as_mut();
+        let Some(holder) = holder.filter(|holder| holder.epoch() == epoch && holder.is_suspended(reading))
+        else {
+            return;
+        };
+        match answer {
+            RenewAnswer::Pledged { .. } => {
+                holder.refused(reading);
+                self.fence(node, epoch, "a voter has pledged during the suspension");
+            }
+            RenewAnswer::Granted if mutant == Some(Mutant::ThawedByAProbe) => self.continue_server(node),
+            RenewAnswer::Granted | RenewAnswer::TooLong => {}
+        }
+    }
+}

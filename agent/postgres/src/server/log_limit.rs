@@ -1,0 +1,97 @@
+//! Keeps the server's log directory below a size limit, which PostgreSQL cannot do itself.
+
+use crate::Instance;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+const ROTATE_WITHIN: Duration = Duration::from_secs(5);
+/// Appended to the name of a log that was closed early.
+const CLOSED: &str = ".closed-";
+
+/// What to do with the logs.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Plan<'a> {
+    delete: Vec<&'a Path>,
+    /// The log that is being written, if it has reached a quarter of the limit.
+    close: Option<&'a Path>,
+}
+
+/// `logs` has the newest first.
+fn plan(logs: &[(PathBuf, u64)], limit: u64) -> Plan<'_> {
+    let is_named = |path: &Path, text: &str| {
+        path.file_name()
+            .is_some_and(|name| name.to_string_lossy().contains(text))
+    };
+    let current = logs
+        .iter()
+        .find(|(path, _)| !is_named(path, CLOSED) && !is_named(path, "startup.log"));
+    let mut plan = Plan::default();
+    let mut total = current.map_or(0, |(_, bytes)| *bytes);
+    for log in logs.iter().filter(|log| Some(*log) != current) {
+        total += log.1;
+        if total > limit && !log.0.ends_with("startup.log") {
+            plan.delete.push(&log.0);
+        }
+    }
+    plan.close = current
+        .filter(|(_, bytes)| *bytes > limit / 4)
+        .map(|(path, _)| path.as_path());
+    plan
+}
+
+impl Instance {
+    /// Runs for as long as the agent does.
+    pub async fn limit_logs(self, limit: u64) {
+        let mut must_rotate = false;
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let instance = self.clone();
+            match tokio::task::spawn_blocking(move || instance.trim_logs(limit)).await {
+                Ok(Ok(closed)) => must_rotate |= closed,
+                Ok(Err(error)) => tracing::warn!(%error, "could not limit the size of the server's logs"),
+                Err(_) => return,
+            }
+            if must_rotate && let Ok(session) = self.session(&[], ROTATE_WITHIN).await {
+                let rotated = session.execute("rotate the log", "SELECT pg_rotate_logfile()", ROTATE_WITHIN);
+                must_rotate = rotated.await.is_err();
+            }
+        }
+    }
+
+    /// Returns whether the server has to open a new log.
+    fn trim_logs(&self, limit: u64) -> std::io::Result<bool> {
+        let logs = self.logs();
+        let Plan { delete, close } = plan(&logs, limit);
+        delete.into_iter().try_for_each(os_account::remove_file)?;
+        if let Some(current) = close {
+            let mut closed = current.as_os_str().to_owned();
+            closed.push(format!("{CLOSED}{}", agent_ports::wall_time::stamp().0));
+            os_account::rename(current, closed)?;
+        }
+        Ok(close.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_logs_are_deleted_and_a_large_current_one_is_closed() {
+        let logs = [
+            ("Tue.log.closed-2", 30),
+            ("Tue.log", 26),
+            ("Mon.log", 40),
+            ("Sun.log", 10),
+            ("startup.log", 1),
+        ];
+        let logs = logs.map(|(name, bytes)| (PathBuf::from(name), bytes));
+        let expected = Plan {
+            delete: vec![Path::new("Sun.log")],
+            close: Some(Path::new("Tue.log")),
+        };
+        assert_eq!(plan(&logs, 100), expected);
+        assert_eq!(plan(&logs, 1000), Plan::default());
+    }
+}

@@ -1,0 +1,165 @@
+//! The digests of the blocks that a new backup need not store again.
+//!
+//! They take 0.3% of the database's size, so they are kept in an unlinked file.
+
+use super::BLOCK;
+use super::file_list::{self, ItemKind};
+use super::index::{self, Digest, Run};
+use super::resume::Interrupted;
+use crate::catalogue::Catalogue;
+use crate::error::Error;
+use crate::layout::Line;
+use crate::repository::Repository;
+use futures::TryStreamExt;
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+const DIGEST: u64 = Digest::BYTES as u64;
+
+#[derive(Debug)]
+pub(crate) struct BlockMap {
+    slots: HashMap<Box<str>, Slot>,
+    /// A block without a record reads as the default digest, which no content has.
+    table: File,
+    end: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Slot {
+    at: u64,
+    blocks: u64,
+}
+
+impl BlockMap {
+    /// Loads the blocks of the last backup in `chain`, and then those of `interrupted`. Page LSNs are kept only for the
+    /// backups that `trusts_lsns` accepts.
+    pub(crate) async fn load(
+        repository: &Repository,
+        line: &Line,
+        chain: &[Catalogue],
+        interrupted: Option<&Interrupted>,
+        trusts_lsns: impl Fn(&Catalogue) -> bool,
+        directory: &Path,
+    ) -> Result<BlockMap, Error> {
+        let failed = |error| Error::file("write a temporary file in", directory)(error);
+        let mut map = BlockMap {
+            slots: HashMap::new(),
+            table: temporary_file(directory).map_err(failed)?,
+            end: 0,
+        };
+        if let Some(parent) = chain.last() {
+            for (path, blocks) in BlockMap::lengths(repository, parent).await? {
+                map.allocate(path, blocks);
+            }
+            map.table.set_len(map.end).map_err(failed)?;
+        }
+        for backup in chain {
+            // A page that was modified during its backup can be torn there.
+            let stable_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
+            let all = (0..backup.parts.len()).collect();
+            let mut indexes = index::read_all(repository, line, &backup.id, &backup.parts, all);
+            while let Some((_, runs)) = indexes.try_next().await? {
+                for run in runs {
+                    map.insert(&run, stable_below).map_err(failed)?;
+                }
+            }
+        }
+        if let Some(Interrupted { id, parts, .. }) = interrupted {
+            let mut indexes = index::read_all(repository, line, id, parts, (0..parts.len()).collect());
+            while let Some((_, runs)) = indexes.try_next().await? {
+                for run in runs {
+                    map.grow(&run)
+                        .and_then(|()| map.insert(&run, 0))
+                        .map_err(failed)?;
+                }
+            }
+        }
+        Ok(map)
+    }
+
+    /// The number of blocks in each file of `backup`.
+    pub(crate) async fn lengths(
+        repository: &Repository,
+        backup: &Catalogue,
+    ) -> Result<HashMap<Box<str>, u64>, Error> {
+        let items = file_list::read(repository, backup).await?.into_iter();
+        let files = items.filter_map(|item| match item.kind {
+            ItemKind::File { bytes, .. } => Some((item.path.into(), bytes.div_ceil(BLOCK))),
+            ItemKind::Directory | ItemKind::Link { .. } => None,
+        });
+        Ok(files.collect())
+    }
+
+    pub(super) fn digests(&self, path: &str) -> io::Result<Vec<Digest>> {
+        let encoded = self.encoded(path)?;
+        let mut input = encoded.as_slice();
+        Ok(std::iter::from_fn(|| Digest::decode(&mut input)).collect())
+    }
+
+    fn encoded(&self, path: &str) -> io::Result<Vec<u8>> {
+        let Some(slot) = self.slots.get(path) else {
+            return Ok(Vec::new());
+        };
+        let mut encoded = vec![0; usize::try_from(slot.blocks * DIGEST).map_err(io::Error::other)?];
+        self.table.read_exact_at(&mut encoded, slot.at)?;
+        Ok(encoded)
+    }
+
+    fn allocate(&mut self, path: Box<str>, blocks: u64) -> u64 {
+        let at = self.end;
+        self.slots.insert(path, Slot { at, blocks });
+        self.end += blocks * DIGEST;
+        at
+    }
+
+    fn grow(&mut self, run: &Run) -> io::Result<()> {
+        let blocks = run.file_bytes.div_ceil(BLOCK);
+        if self
+            .slots
+            .get(&*run.path)
+            .is_some_and(|slot| slot.blocks >= blocks)
+        {
+            return Ok(());
+        }
+        let known = self.encoded(&run.path)?;
+        let at = self.allocate(run.path.as_str().into(), blocks);
+        self.table.set_len(self.end)?;
+        self.table.write_all_at(&known, at)
+    }
+
+    fn insert(&self, run: &Run, stable_below: u64) -> io::Result<()> {
+        let Some(slot) = self.slots.get(&*run.path) else {
+            return Ok(());
+        };
+        let mut encoded = Vec::new();
+        for (_, digest) in (run.blocks().start..slot.blocks).zip(&run.digests) {
+            let version = if digest.version < stable_below {
+                digest.version
+            } else {
+                0
+            };
+            Digest { version, ..*digest }.encode(&mut encoded);
+        }
+        self.table
+            .write_all_at(&encoded, slot.at + run.blocks().start * DIGEST)
+    }
+}
+
+fn temporary_file(directory: &Path) -> io::Result<File> {
+    let name = crate::cipher::random_name().ok_or_else(|| io::Error::other("no random bytes"))?;
+    // PostgreSQL leaves files with this prefix out of backups.
+    let path = directory.join(format!("pgsql_tmp.pgctl-{name}"));
+    os_account::scope(|| {
+        let mut options = File::options();
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
+        std::fs::remove_file(&path).map(|()| file)
+    })
+}

@@ -1,0 +1,28 @@
+//! Describes every backup as 8 KiB blocks with hashes.
+//!
+//! Each part of a backup has an index of the blocks that it stores. A block's content is the newest record for it in
+//! the backup's chain. Incremental backups, resumed backups, delta restores and resumed restores all compare hashes
+//! with these records, and transfer only the blocks that differ.
+
+mod check;
+mod file_list;
+mod index;
+mod map;
+mod restore;
+mod resume;
+mod splitter;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use check::check_part;
+pub(crate) use index::read as read_index;
+pub(crate) use map::BlockMap;
+pub use restore::Seed;
+pub(crate) use restore::restore;
+pub use resume::{Interrupted, interrupted};
+pub(crate) use splitter::{Cut, Mode, Splitter};
+
+/// Size of a block. Only the last block of a file can be shorter.
+pub(crate) const BLOCK: u64 = 8192;
+/// It is stored as an object of its own, so it has no blocks.
+pub(crate) const MANIFEST: &str = "backup_manifest";

@@ -1,0 +1,470 @@
+//! Backs up a model of a data directory, and compares each restore with it.
+
+use super::{Seed, interrupted};
+use crate::backup::{BackupFacts, BackupWriter, Reuse};
+use crate::catalogue::{Catalogue, backups, chain};
+use crate::codec::Codec;
+use crate::config::RepositoryConfig;
+use crate::layout::Line;
+use crate::repository::Repository;
+use crate::tar::tests::entry;
+use crate::unpack::{Destination, Unpacked, restore};
+use crate::verify::verify;
+use agent_core::pg::SystemId;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const PAGE: usize = 8192;
+const SYSTEM: SystemId = SystemId(77);
+const TABLE: &str = "base/1/100";
+/// Every backup starts here.
+const START: u64 = 0x40_0028;
+
+type Data = BTreeMap<String, Vec<u8>>;
+
+/// An incompressible page.
+fn page(seed: u64, lsn: u64) -> Vec<u8> {
+    let mut page = vec![0; PAGE];
+    blake3::Hasher::new()
+        .update(&seed.to_le_bytes())
+        .finalize_xof()
+        .fill(&mut page);
+    page[..4].copy_from_slice(&((lsn >> 32) as u32).to_le_bytes());
+    page[4..8].copy_from_slice(&(lsn as u32).to_le_bytes());
+    page[10] = 0;
+    page
+}
+
+fn pages(seeds: std::ops::Range<u64>) -> Vec<u8> {
+    seeds
+        .map(|seed| page(seed, 8 + 8 * (seed % 1000)))
+        .collect::<Vec<_>>()
+        .concat()
+}
+
+fn data(count: u64) -> Data {
+    let mut control = vec![0; 512];
+    control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
+    Data::from([
+        ("backup_label".to_owned(), b"START\n".to_vec()),
+        (TABLE.to_owned(), pages(0..count)),
+        ("base/1/empty".to_owned(), Vec::new()),
+        ("global/pg_control".to_owned(), control),
+    ])
+}
+
+fn set_page(data: &mut Data, number: usize, page: &[u8]) {
+    data.get_mut(TABLE).expect("table")[number * PAGE..][..PAGE].copy_from_slice(page);
+}
+
+fn archive(data: &Data) -> Vec<u8> {
+    let manifest =
+        br#"{"Files": [], "WAL-Ranges": [{"Timeline": 1, "Start-LSN": "0/400028", "End-LSN": "0/400100"}]}"#;
+    let files = data.iter().map(|(path, content)| entry(path, b'0', content));
+    let end = [entry("backup_manifest", b'0', manifest), vec![0; 1024]];
+    files.chain(end).collect::<Vec<_>>().concat()
+}
+
+fn read_tree(root: &Path, directory: &Path, into: &mut Data) {
+    for path in fs::read_dir(directory)
+        .expect("directory")
+        .map(|it| it.expect("entry").path())
+    {
+        if path.is_dir() {
+            read_tree(root, &path, into);
+        } else if !path.ends_with("backup_manifest") {
+            let name = path.strip_prefix(root).expect("inside").display().to_string();
+            into.insert(name, fs::read(path).expect("file"));
+        }
+    }
+}
+
+struct Rig {
+    directory: tempfile::TempDir,
+    repository: Repository,
+    line: Line,
+}
+
+impl Rig {
+    async fn new(compression: Codec, encrypted: bool) -> Rig {
+        let directory = tempfile::tempdir().expect("directory");
+        let (path, key) = (directory.path().join("repository"), directory.path().join("key"));
+        fs::create_dir(&path).expect("repository");
+        fs::write(&key, "5a".repeat(32)).expect("key");
+        let config = RepositoryConfig {
+            compression,
+            compression_level: 1,
+            key_file: encrypted.then_some(key),
+            ..RepositoryConfig::directory("test", path)
+        };
+        Rig {
+            repository: Repository::open_to_write(&config, None).await.expect("opens"),
+            line: Line::new("demo", SYSTEM),
+            directory,
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: Reuse) -> BackupWriter {
+        let all = backups(&self.repository, &self.line).await.expect("lists");
+        let chain = parent.and_then(|parent| chain(&all, parent)).unwrap_or_default();
+        let facts = BackupFacts {
+            id: id.to_owned(),
+            line: self.line.clone(),
+            system_id: SYSTEM,
+            node: node.to_owned(),
+            from_standby: true,
+            server_version: 150_000,
+            segment_bytes: 1 << 20,
+            begun_ms: 1,
+            parent: parent.map(str::to_owned),
+        };
+        let reuse = Reuse {
+            chain: chain.into_iter().cloned().collect(),
+            checksums: reuse.checksums.or(Some(false)),
+            scratch: self.path(""),
+            ..reuse
+        };
+        let writer = BackupWriter::reusing(std::slice::from_ref(&self.repository), facts, reuse);
+        writer.await.expect("begins")
+    }
+
+    async fn back_up(
+        &self,
+        id: &str,
+        node: &str,
+        parent: Option<&str>,
+        reuse: Reuse,
+        data: &Data,
+    ) -> Catalogue {
+        let mut writer = self.writer(id, node, parent, reuse).await;
+        // The pieces end in the middle of headers and blocks.
+        for piece in archive(data).chunks(70_001) {
+            writer.write(piece).await.expect("writes");
+        }
+        writer.finish(2).await.expect("finishes")
+    }
+
+    async fn plain(&self, id: &str, parent: Option<&str>, data: &Data) -> Catalogue {
+        self.back_up(id, "n1", parent, Reuse::default(), data).await
+    }
+
+    async fn restore(
+        &self,
+        backup: &Catalogue,
+        name: &str,
+        delta: bool,
+        seed: Option<Seed>,
+    ) -> Result<(Data, Unpacked), crate::Error> {
+        let into = &self.path(name);
+        fs::create_dir_all(into).expect("directory");
+        let destination = Destination {
+            into,
+            places: &[],
+            delta,
+            seed,
+        };
+        let done = restore(&self.repository, backup, destination, |_| (), |_| Ok(())).await?;
+        let mut found = Data::new();
+        read_tree(into, into, &mut found);
+        Ok((found, done))
+    }
+
+    async fn restores_as(&self, backup: &Catalogue, expected: &Data) {
+        let (found, _) = self
+            .restore(backup, "restored", false, None)
+            .await
+            .expect("restores");
+        assert!(found == *expected, "backup {} differs", backup.id);
+        fs::remove_dir_all(self.path("restored")).expect("removes");
+    }
+
+    fn object(&self, key: &str) -> PathBuf {
+        self.path("repository").join(key)
+    }
+
+    async fn unsound(&self) -> Vec<String> {
+        let verified = verify(&self.repository, &self.line, None, None, |_, _| ())
+            .await
+            .expect("verifies");
+        let findings = verified
+            .findings
+            .into_iter()
+            .filter(|finding| finding.key.contains("/backups/"));
+        findings.map(|finding| finding.key).collect()
+    }
+}
+
+#[tokio::test]
+async fn one_percent_of_changed_pages_stores_less_than_three_percent() {
+    let rig = Rig::new(Codec::Zstd, false).await;
+    let mut data = data(2500);
+    let full = rig.plain("full", None, &data).await;
+    assert_eq!((full.parts.len(), full.bytes), (2, archive(&data).len() as u64));
+    for number in (7..2500).step_by(100) {
+        set_page(&mut data, number, &page(9000 + number as u64, START + 8));
+    }
+    let next = rig.plain("next", Some("full"), &data).await;
+    assert_eq!(next.bytes, 25 * PAGE as u64);
+    assert!(100 * next.stored_bytes < 3 * full.stored_bytes);
+    rig.restores_as(&next, &data).await;
+    assert_eq!(rig.unsound().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn every_backup_of_a_random_history_restores_exactly() {
+    let mut state = 1_u64;
+    let mut random = |below: u64| {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) % below
+    };
+    for (codec, encrypted) in [(Codec::Zstd, true), (Codec::Lz4, false), (Codec::None, true)] {
+        let rig = Rig::new(codec, encrypted).await;
+        let mut data = data(100);
+        let mut history = vec![(rig.plain("0", None, &data).await, data.clone())];
+        for step in 1..15 {
+            for _ in 0..4 {
+                let path = format!("base/1/{}", 100 + random(4));
+                let file = data.entry(path.clone()).or_default();
+                let at = random(file.len() as u64 + 1) as usize;
+                match random(5) {
+                    0 => drop(data.remove(&path)),
+                    1 => file.truncate(at),
+                    // Earlier content returns, at the same or another position.
+                    2 => *file = pages(random(2)..60),
+                    3 => file.extend(page(random(9), 8).iter().take(1 + random(9000) as usize)),
+                    _ => file.iter_mut().skip(at).take(3).for_each(|byte| *byte ^= 1),
+                }
+            }
+            let parent = (step - 1).to_string();
+            history.push((
+                rig.plain(&step.to_string(), Some(&parent), &data).await,
+                data.clone(),
+            ));
+        }
+        for (backup, expected) in &history {
+            rig.restores_as(backup, expected).await;
+            let (other, expected) = &history[random(15) as usize];
+            let (found, _) = rig.restore(other, "delta", true, None).await.expect("restores");
+            assert!(found == *expected, "delta restore of {} differs", other.id);
+        }
+    }
+}
+
+#[tokio::test]
+async fn hint_bits_of_another_node_are_ignored_only_where_that_is_safe() {
+    let rig = Rig::new(Codec::Zstd, false).await;
+    let mut stored = data(6);
+    set_page(&mut stored, 1, &page(1, START));
+    set_page(&mut stored, 2, &page(2, 0));
+    stored.insert(format!("{TABLE}_vm"), page(50, 16));
+    rig.plain("full", None, &stored).await;
+    let mut other = stored.clone();
+    for number in 0..4 {
+        other.get_mut(TABLE).expect("table")[number * PAGE + 100] ^= 1;
+    }
+    other.get_mut(TABLE).expect("table")[3 * PAGE + 10] = 4;
+    other.get_mut(&format!("{TABLE}_vm")).expect("map")[100] ^= 1;
+    let follows = |follows_chain, checksums| Reuse {
+        follows_chain,
+        checksums: Some(checksums),
+        ..Reuse::default()
+    };
+
+    // Page 1 may be torn, page 2 has no LSN, page 3 became all-visible, and the map changes without an LSN.
+    let next = rig
+        .back_up("a", "n2", Some("full"), follows(true, false), &other)
+        .await;
+    let mut expected = other.clone();
+    set_page(&mut expected, 0, &stored[TABLE][..PAGE]);
+    rig.restores_as(&next, &expected).await;
+
+    let exact = [
+        ("b", "n1", follows(true, false)),
+        ("c", "n2", follows(false, false)),
+        ("d", "n2", follows(true, true)),
+    ];
+    for (id, node, reuse) in exact {
+        let next = rig.back_up(id, node, Some("full"), reuse, &other).await;
+        rig.restores_as(&next, &other).await;
+    }
+}
+
+#[tokio::test]
+async fn a_server_increment_does_not_revive_truncated_pages() {
+    let rig = Rig::new(Codec::Zstd, false).await;
+    let mut expected = data(6);
+    rig.plain("full", None, &expected).await;
+    expected.get_mut(TABLE).expect("table").truncate(2 * PAGE);
+    rig.plain("short", Some("full"), &expected).await;
+
+    let mut file: Vec<u8> = [0xd3ae_1f0d_u32, 1, 2, 4]
+        .iter()
+        .flat_map(|word| word.to_le_bytes())
+        .collect();
+    file.resize(PAGE, 0);
+    file.extend(page(99, 800));
+    let mut sent = expected.clone();
+    sent.remove(TABLE);
+    sent.insert("base/1/INCREMENTAL.100".to_owned(), file);
+    sent.insert(
+        "backup_label".to_owned(),
+        b"START\nINCREMENTAL FROM LSN: 0/400028\n".to_vec(),
+    );
+    let by_server = Reuse {
+        by_server: true,
+        ..Reuse::default()
+    };
+    let next = rig.back_up("next", "n1", Some("short"), by_server, &sent).await;
+    expected
+        .get_mut(TABLE)
+        .expect("table")
+        .extend([vec![0; 2 * PAGE], page(99, 800)].concat());
+    rig.restores_as(&next, &expected).await;
+    let last = rig.plain("last", Some("next"), &expected).await;
+    assert_eq!(last.bytes, 6, "only the label differs");
+    rig.restores_as(&last, &expected).await;
+}
+
+#[tokio::test]
+async fn a_delta_restore_and_a_seeded_restore_read_only_the_frames_that_differ() {
+    for encrypted in [false, true] {
+        let rig = Rig::new(Codec::Zstd, encrypted).await;
+        let expected = data(400);
+        let full = rig.plain("full", None, &expected).await;
+        rig.restore(&full, "old", false, None).await.expect("restores");
+        // Any read of the middle of the part now fails.
+        let part = rig.object(&rig.line.part("full", 0));
+        let mut object = fs::read(&part).expect("part");
+        object[100 * PAGE..300 * PAGE].fill(0);
+        fs::write(&part, object).expect("part");
+        assert!(rig.restore(&full, "new", false, None).await.is_err());
+        let mut table = expected[TABLE].clone();
+        table[5 * PAGE + 9] ^= 1;
+        table.truncate(398 * PAGE + 17);
+        fs::write(rig.path("old").join(TABLE), table).expect("table");
+        fs::write(rig.path("old").join("base/1/extra"), "x").expect("file");
+
+        let seed = Seed {
+            data_dir: rig.path("old"),
+            suffix: String::new(),
+        };
+        for (name, delta, seed) in [("seeded", false, Some(seed)), ("old", true, None)] {
+            let (found, done) = rig.restore(&full, name, delta, seed).await.expect("restores");
+            assert!(found == expected, "{name} differs");
+            assert!(
+                (397 * PAGE as u64..398 * PAGE as u64).contains(&done.kept),
+                "{done:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_restore_continues() {
+    let rig = Rig::new(Codec::None, false).await;
+    let expected = data(2500);
+    let full = rig.plain("full", None, &expected).await;
+    let (part, away) = (rig.object(&rig.line.part("full", 1)), rig.path("away"));
+    let into = &rig.path("data");
+    fs::create_dir(into).expect("directory");
+    let destination = Destination {
+        into,
+        places: &[],
+        delta: false,
+        seed: None,
+    };
+    let failed = restore(
+        &rig.repository,
+        &full,
+        destination,
+        |_| (),
+        |_| Err("killed".to_owned()),
+    )
+    .await;
+    assert!(failed.is_err() && crate::is_interrupted(into));
+    fs::rename(&part, &away).expect("moves");
+    let (found, _) = rig
+        .restore(&full, "data", false, None)
+        .await
+        .expect("needs no part");
+    assert!(found == expected && !crate::is_interrupted(into));
+    assert!(
+        rig.restore(&full, "data", false, None).await.is_err(),
+        "a finished restore is not overwritten"
+    );
+}
+
+#[tokio::test]
+async fn an_interrupted_backup_continues_with_current_content() {
+    let rig = Rig::new(Codec::None, true).await;
+    let mut data = data(6500);
+    let mut writer = rig.writer("first", "n1", None, Reuse::default()).await;
+    writer
+        .write(&archive(&data)[..6400 * PAGE])
+        .await
+        .expect("writes");
+    while !(0..3).all(|number| rig.object(&rig.line.index("first", number)).exists()) {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    drop(writer);
+    fs::remove_file(rig.object(&rig.line.index("first", 1))).expect("removes");
+    set_page(&mut data, 3, &page(7777, 8));
+    data.get_mut(TABLE).expect("table").truncate(6000 * PAGE);
+
+    let repositories = std::slice::from_ref(&rig.repository);
+    let found = interrupted(repositories, &rig.line, 0).await.expect("lists");
+    assert_eq!(
+        interrupted(repositories, &rig.line, i64::MAX)
+            .await
+            .expect("lists"),
+        None,
+        "too old"
+    );
+    let reuse = Reuse {
+        interrupted: found,
+        ..Reuse::default()
+    };
+    let resumed = rig.back_up("first", "n2", None, reuse, &data).await;
+    let added: u64 = resumed.parts[3..].iter().map(|part| part.bytes).sum();
+    assert!(
+        !resumed.parts[1].exists() && added < 2052 * PAGE as u64,
+        "{added}"
+    );
+    rig.restores_as(&resumed, &data).await;
+    assert_eq!(rig.unsound().await, [""; 0]);
+    assert_eq!(
+        interrupted(repositories, &rig.line, 0).await.expect("lists"),
+        None
+    );
+
+    let copy = Rig::new(Codec::Zstd, false).await;
+    crate::copy(&rig.repository, &copy.repository, &rig.line, |_, _| ())
+        .await
+        .expect("copies");
+    let next = copy.plain("next", Some("first"), &data).await;
+    assert_eq!(next.bytes, 0);
+    copy.restores_as(&next, &data).await;
+}
+
+#[tokio::test]
+async fn a_lost_index_is_reported_and_does_not_prevent_restoring_a_full_backup() {
+    let rig = Rig::new(Codec::Zstd, false).await;
+    let mut data = data(20);
+    let full = rig.plain("full", None, &data).await;
+    let before = data.clone();
+    set_page(&mut data, 3, &page(7777, 8));
+    let next = rig.plain("next", Some("full"), &data).await;
+    let key = rig.line.index("full", 0);
+    fs::write(rig.object(&key), "damaged").expect("index");
+    assert_eq!(rig.unsound().await, [key]);
+    rig.restores_as(&full, &before).await;
+    assert!(rig.restore(&next, "next", false, None).await.is_err());
+    assert!(!rig.path("next/global/pg_control").exists());
+}

@@ -1,0 +1,46 @@
+//! Starts the HTTP server, before the node has anything to report.
+
+use super::{Clock, Door, HttpServer};
+use crate::config::NodeConfig;
+use crate::lease;
+use agent_api::http::HttpLimits;
+use agent_core::cluster::ClusterState;
+use agent_core::health::{HealthSnapshot, Instants};
+use anyhow::Context;
+use std::net::TcpListener;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+pub(super) fn serve(
+    config: &NodeConfig,
+    listener: TcpListener,
+    clock: Clock,
+    door: Option<Arc<Door>>,
+) -> anyhow::Result<(watch::Sender<Arc<HealthSnapshot>>, HttpServer)> {
+    let nothing = HealthSnapshot {
+        node: Default::default(),
+        name: config.node.name.clone(),
+        state: Arc::new(ClusterState::default()),
+        probe: None,
+        last_known: Default::default(),
+        lease: None,
+        gate_open: false,
+        fencing: false,
+        heartbeat: clock.now(),
+        view: Arc::default(),
+        raft_leader: None,
+        log_writes: None,
+        patroni_compatible: config.patroni_compatible,
+        taken: agent_ports::wall_time::stamp(),
+        server_started: None,
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+    };
+    let (sender, receiver) = watch::channel(Arc::new(nothing));
+    let now = Arc::new(move || Instants {
+        reading: lease::clock::read(),
+        mono: clock.now(),
+    });
+    let server = HttpServer::start(listener, door, HttpLimits::default(), receiver, now)
+        .context("could not start the HTTP server")?;
+    Ok((sender, server))
+}

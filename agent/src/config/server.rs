@@ -1,0 +1,69 @@
+//! Keys of `[postgres]` that are validated on their own.
+
+use super::reader::Reader;
+use agent_core::units::Unit;
+
+/// The agent depends on its own values for these.
+const OWN_INITDB_OPTIONS: [&str; 8] = [
+    "--pgdata",
+    "--waldir",
+    "--username",
+    "--auth",
+    "--pwfile",
+    "--pwprompt",
+    "--sync-only",
+    "--show",
+];
+
+/// Names of hosts, and addresses.
+pub(super) fn names(reader: &mut Reader) -> Vec<String> {
+    let mut names = Vec::new();
+    for value in reader.list("postgres.names") {
+        let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '*');
+        match value.clone().into_string() {
+            Ok(name) if !name.is_empty() && name.chars().all(fits) => names.push(name),
+            _ => reader.problem(
+                "postgres.names",
+                format!("invalid host name or address \"{value}\""),
+            ),
+        }
+    }
+    names
+}
+
+pub(super) fn initdb_options(reader: &mut Reader) -> Vec<String> {
+    const KEY: &str = "postgres.initdb_options";
+    let mut options = Vec::new();
+    for value in reader.list(KEY) {
+        // initdb accepts abbreviations.
+        let is_own = |name: &str| {
+            OWN_INITDB_OPTIONS
+                .iter()
+                .any(|own| own.starts_with(name) || name.starts_with(own))
+        };
+        match value.into_string() {
+            Ok(option) if option.starts_with("--") && !option.split('=').next().is_some_and(is_own) => {
+                options.push(option)
+            }
+            _ => reader.problem(
+                KEY,
+                format!(
+                    "must contain long options, and none of {}",
+                    OWN_INITDB_OPTIONS.join(", ")
+                ),
+            ),
+        }
+    }
+    options
+}
+
+pub(super) fn log_max_bytes(reader: &mut Reader) -> u64 {
+    const KEY: &str = "postgres.log_max_bytes";
+    let given = reader
+        .scalar(KEY)
+        .map(|text| Unit::Bytes.parse(&text).ok().filter(|bytes| *bytes >= 1 << 20));
+    if given == Some(None) {
+        reader.not_allowed(KEY);
+    }
+    given.flatten().unwrap_or(1 << 30)
+}

@@ -1,0 +1,74 @@
+//! The first process of a container. It does what systemd does elsewhere: it starts the agent again, reaps orphans, and
+//! tells the agent when the whole machine is about to stop.
+
+use crate::config::ConfigError;
+use agent_consensus::TooOld;
+use nix::errno::Errno;
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+
+/// Set for the agent that [`supervise`] starts.
+pub const SUPERVISED: &str = "PGCTL_SUPERVISED";
+/// Asks the agent to switch over and to stop the server before it exits.
+pub const SHUTDOWN: Signal = Signal::SIGUSR2;
+const RESTART_AFTER: Duration = Duration::from_millis(100);
+
+/// Whether this process is started again when it exits.
+#[must_use]
+pub fn is_supervised() -> bool {
+    std::env::var_os(SUPERVISED).is_some() || std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+/// Runs the agent until the container is stopped, or until starting it again cannot help. Returns its exit code.
+///
+/// # Errors
+/// The agent cannot be started.
+pub fn supervise() -> io::Result<u8> {
+    nix::sys::prctl::set_child_subreaper(true)?;
+    let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
+    signals.thread_block()?;
+    let mut agent = start()?;
+    let mut is_stopping = false;
+    loop {
+        match signals.wait()? {
+            Signal::SIGCHLD => {}
+            // The agent may have exited just now.
+            Signal::SIGHUP => drop(kill(agent, Signal::SIGHUP)),
+            _ => {
+                is_stopping = true;
+                let _ = kill(agent, SHUTDOWN);
+            }
+        }
+        loop {
+            let code = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::Exited(pid, code)) if pid == agent => u8::try_from(code).unwrap_or(1),
+                Ok(WaitStatus::Signaled(pid, ..)) if pid == agent => 1,
+                Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => break,
+                other => {
+                    other?;
+                    continue;
+                }
+            };
+            if is_stopping || [ConfigError::EXIT_CODE, TooOld::EXIT_CODE].contains(&code) {
+                return Ok(code);
+            }
+            std::thread::sleep(RESTART_AFTER);
+            agent = start()?;
+        }
+    }
+}
+
+#[allow(unsafe_code)]
+fn start() -> io::Result<Pid> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(std::env::args_os().skip(1)).env(SUPERVISED, "1");
+    // SAFETY: between fork and exec this makes one system call, and allocates nothing.
+    unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
+    let child = command.spawn()?;
+    Ok(Pid::from_raw(child.id().cast_signed()))
+}

@@ -1,0 +1,63 @@
+//! Turns suspension on, and prepares the lease for a planned restart of the agent.
+
+use super::clock;
+use super::shared::Lease;
+use agent_core::time::ClockReading;
+use std::time::Duration;
+
+/// How long the voters wait for a restarting agent.
+const RESTART_WITHIN: Duration = Duration::from_secs(6);
+const PREPARE_WITHIN: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(2);
+
+/// Connections must be reset again by the time the guard kills the server: see `KernelLease::reset_connections`.
+pub(super) fn keep_until(kill_at: ClockReading) -> ClockReading {
+    const MARGIN_NS: u64 = 100_000_000;
+    ClockReading {
+        boot_ns: kill_at.boot_ns.saturating_sub(MARGIN_NS),
+        raw_ns: kill_at.raw_ns.saturating_sub(MARGIN_NS),
+    }
+}
+
+impl Lease {
+    /// Lets an expired lease freeze the server for up to `limit`. This needs the kernel lease, which blocks replies if the
+    /// guard stalls between checking a deadline and thawing the server.
+    pub fn allow_suspension(&self, limit: Duration) {
+        if self.shared.kernel.is_some() {
+            self.shared.lock().suspension = limit;
+        }
+    }
+
+    /// Asks the guard to suspend the server, and the voters to wait, if the next agent is late.
+    pub async fn prepare_restart(&self) {
+        let (Some(kernel), true) = (&self.shared.kernel, self.status().valid()) else {
+            return;
+        };
+        let by = {
+            let mut sides = self.shared.lock();
+            let limit = RESTART_WITHIN.min(sides.suspension);
+            if !sides.may_suspend || limit <= sides.timing.promise() {
+                return;
+            }
+            *sides.restart_by.insert(clock::read().plus(limit))
+        };
+        self.wake();
+        let prepared = async {
+            while self.status().kill_at.is_none() {
+                tokio::time::sleep(POLL).await;
+            }
+            let renewed = self.status().renewed;
+            self.shared.lock().next_renewal = clock::read();
+            self.wake();
+            kernel.carried_out(kernel.keep_connections(keep_until(by))).await;
+            while self.status().renewed == renewed {
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        if tokio::time::timeout(PREPARE_WITHIN, prepared).await.is_err() {
+            tracing::info!(
+                "the server cannot be suspended, so the next agent must start before the lease expires"
+            );
+        }
+    }
+}

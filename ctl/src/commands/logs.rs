@@ -1,0 +1,175 @@
+//! `pgctl logs`: the agent's journal and the server's log on this node.
+
+use crate::failure::Failure;
+use crate::local_node::{self, DEFAULT_CONFIG};
+use crate::output;
+use crate::pg_tools::PostgresSection;
+use nix::unistd::{Uid, User};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+const POLL: Duration = Duration::from_millis(250);
+
+/// Show the logs of this node's agent and PostgreSQL server
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  pgctl logs\n  pgctl logs --server --follow")]
+pub struct Args {
+    /// Show only the agent's log
+    #[arg(long, conflicts_with = "server")]
+    agent: bool,
+    /// Show only the server's log
+    #[arg(long)]
+    server: bool,
+    /// Number of recent lines to show from each log
+    #[arg(long, short = 'n', value_name = "COUNT", default_value = "30")]
+    lines: usize,
+    /// Keep printing new lines
+    #[arg(long, short = 'f')]
+    follow: bool,
+    /// Node configuration file
+    #[arg(long, value_name = "FILE", env = "PGCTL_NODE_CONFIG", default_value = DEFAULT_CONFIG)]
+    config: PathBuf,
+}
+
+pub async fn run(args: &Args) -> Result<(), Failure> {
+    let directories = if args.agent {
+        None
+    } else {
+        server_directories(&args.config)?
+    };
+    let Some(directories) = directories else {
+        return match args.server {
+            true => Err(Failure::usage("this node is a witness and has no server")),
+            false => agent_log(args).await,
+        };
+    };
+    let agent = async {
+        if !args.server
+            && let Err(failure @ Failure::Refused { .. }) = agent_log(args).await
+        {
+            eprintln!("pgctl: {}", failure.message());
+        }
+        Ok(())
+    };
+    if args.follow {
+        return tokio::try_join!(agent, server_log(&directories, args)).map(drop);
+    }
+    agent.await?;
+    server_log(&directories, args).await
+}
+
+async fn agent_log(args: &Args) -> Result<(), Failure> {
+    let failed = |why: String| {
+        Failure::local(format!(
+            "could not read the journal: {why}; without systemd, the agent logs to its standard error"
+        ))
+    };
+    let mut journal = tokio::process::Command::new("journalctl");
+    journal.args([
+        "--quiet",
+        "--no-pager",
+        "--output=short-iso",
+        "--unit=pgctl-agent",
+    ]);
+    journal
+        .arg(format!("--lines={}", args.lines))
+        .args(args.follow.then_some("--follow"));
+    let mut journal = journal
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| failed(error.to_string()))?;
+    if let Some(output) = journal.stdout.take() {
+        let mut lines = BufReader::new(output).split(b'\n');
+        while let Ok(Some(line)) = lines.next_segment().await {
+            output::one_line(format!("agent  | {}", String::from_utf8_lossy(&line)))?;
+        }
+    }
+    match journal.wait().await.map_err(|error| failed(error.to_string()))? {
+        status if status.success() => Ok(()),
+        status => Err(failed(status.to_string())),
+    }
+}
+
+/// The data directory and the default log directory. `None` on a witness.
+fn server_directories(config: &Path) -> Result<Option<[PathBuf; 2]>, Failure> {
+    let file = local_node::read(config)?;
+    let Some(section) = file.get("postgres").cloned() else {
+        return Ok(None);
+    };
+    let mut postgres: PostgresSection = section
+        .try_into()
+        .map_err(|error| local_node::unparsable(config, &error))?;
+    if let Some(state_dir) = local_node::text(&file, "node", "state_dir") {
+        postgres.follow_upgrades(Path::new(state_dir));
+    }
+    // The server's account controls these paths, so they are opened with its privileges.
+    if Uid::effective().is_root() {
+        let name = postgres.os_user.as_deref().unwrap_or("postgres");
+        let user = User::from_name(name)
+            .ok()
+            .flatten()
+            .ok_or_else(|| Failure::local(format!("user \"{name}\" does not exist")))?;
+        os_account::register(&user).map_err(|error| Failure::local(error.to_string()))?;
+    }
+    Ok(postgres.data_dir.map(|data| {
+        let logs = format!("{}.log", data.components().collect::<PathBuf>().display());
+        [data, logs.into()]
+    }))
+}
+
+/// The newest file among the server's current log and the default directory, which also has the log of a failed start.
+fn newest_log([data, logs]: &[PathBuf; 2]) -> Option<PathBuf> {
+    let current = os_account::read_to_string(data.join("current_logfiles")).unwrap_or_default();
+    let current = current
+        .lines()
+        .filter_map(|line| Some(data.join(line.split_once(' ')?.1)));
+    let others = std::fs::read_dir(logs)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let others = others.filter(|path| path.extension().is_some_and(|ending| ending == "log"));
+    let written = |path: &Path| path.metadata().ok().filter(|it| it.len() > 0)?.modified().ok();
+    others.chain(current).max_by_key(|path| written(path))
+}
+
+async fn server_log(directories: &[PathBuf; 2], args: &Args) -> Result<(), Failure> {
+    let failed = |error: io::Error| Failure::local(format!("could not read the server's log: {error}"));
+    let print = |line: &str| output::one_line(format!("server | {line}"));
+    let path = newest_log(directories)
+        .ok_or_else(|| Failure::local("the server has no log file yet, or it requires sudo"))?;
+    let mut file = os_account::open(&path).map_err(failed)?;
+    let recent = os_account::read_log(&path, 0).map_err(failed)?;
+    file.seek(SeekFrom::End(0)).map_err(failed)?;
+    recent
+        .lines()
+        .skip(recent.lines().count().saturating_sub(args.lines))
+        .try_for_each(print)?;
+    if !args.follow {
+        return Ok(());
+    }
+    let inode = |file: &File| file.metadata().map(|it| it.ino()).ok();
+    let mut unprinted = Vec::new();
+    loop {
+        tokio::time::sleep(POLL).await;
+        file.read_to_end(&mut unprinted).map_err(failed)?;
+        let complete = unprinted
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .map_or(0, |last| last + 1);
+        String::from_utf8_lossy(unprinted.drain(..complete).as_slice())
+            .lines()
+            .try_for_each(print)?;
+        if let Some(newest) = newest_log(directories).and_then(|path| os_account::open(path).ok())
+            && inode(&newest) != inode(&file)
+        {
+            file = newest;
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! `pgctl man`: writes the manual pages for a package.
+
+use crate::cli::Cli;
+use crate::failure::Failure;
+use clap::CommandFactory;
+use std::path::PathBuf;
+
+/// Write a manual page for each command
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  pgctl man /usr/local/share/man/man1")]
+pub struct Args {
+    /// Existing directory to write to
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    clap_mangen::generate_to(Cli::command(), &args.directory).map_err(|error| {
+        Failure::local(format!(
+            "could not write to directory \"{}\": {error}",
+            args.directory.display()
+        ))
+    })
+}

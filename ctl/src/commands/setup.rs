@@ -1,0 +1,349 @@
+//! `pgctl init` and `pgctl join`: one command configures and starts a node.
+//!
+//! Both check everything before they keep a file, and can be repeated at any point.
+
+mod machine;
+mod network;
+mod node_file;
+mod service;
+mod token;
+
+use crate::cli::Globals;
+use crate::failure::Failure;
+use crate::local_node::DEFAULT_CONFIG;
+use crate::new_file::NewFile;
+use crate::output::{self, Format};
+use crate::session::{Client, Intent, Session};
+use node_file::NodeFile;
+use proto::control::{AddMemberRequest, Cluster, JoinRequest, Member};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(250);
+/// How long a node may show no progress.
+const STALL: Duration = Duration::from_secs(120);
+
+/// Create a cluster with this machine as its first node
+///
+/// Detects PostgreSQL and the address, writes node.toml and the cluster secret, starts the agent, and prints the command
+/// that adds further nodes. An existing database in the data directory is adopted. On a node that is already set up, it
+/// only starts the agent and prints a new join command.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pgctl init
+  pgctl init --repository /srv/backups --initdb-option=--locale=en_US.UTF-8
+  pgctl init --data-dir /var/lib/postgresql/15/main")]
+pub struct InitArgs {
+    /// Name of the cluster [default: main]
+    #[arg(long, value_name = "NAME")]
+    cluster_name: Option<String>,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// Add this machine to a cluster, with the command that `pgctl init` printed
+///
+/// Checks the PostgreSQL version and TCP and UDP connectivity in both directions, writes node.toml and the cluster
+/// secret, starts the agent, and waits until the node is ready.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pgctl join 10.0.0.1:7432 --token TOKEN
+  pgctl join 10.0.0.1:7432 --token TOKEN --witness")]
+pub struct JoinArgs {
+    /// Agent of any node of the cluster
+    #[arg(value_name = "HOST:PORT")]
+    member: String,
+    /// Token from `pgctl init`. It is valid for an hour, and gives access to the cluster secret
+    #[arg(long, env = "PGCTL_JOIN_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Debug, clap::Args)]
+struct Options {
+    #[command(flatten)]
+    node: NodeOptions,
+    /// Only write the configuration
+    #[arg(long)]
+    no_start: bool,
+    /// Do not wait until the node is ready
+    #[arg(long)]
+    no_wait: bool,
+    /// Node configuration file to write. The cluster secret is stored next to it
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
+    config: PathBuf,
+}
+
+#[derive(Debug, Default, PartialEq, clap::Args)]
+struct NodeOptions {
+    /// Name of this node [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Address at which the other nodes reach this one [default: detected]
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Vote, but run no PostgreSQL server. Not for the first node
+    #[arg(long, conflicts_with_all = ["data_dir", "bin_dir", "initdb_option"])]
+    witness: bool,
+    /// Data directory [default: named after the cluster, in the home directory of the postgres user]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Directory of the PostgreSQL binaries [default: the data's or the cluster's version, or the newest]
+    #[arg(long, value_name = "DIR")]
+    bin_dir: Option<PathBuf>,
+    /// Option for initdb, such as --initdb-option=--locale=en_US.UTF-8 (repeatable)
+    #[arg(long, value_name = "OPTION", allow_hyphen_values = true)]
+    initdb_option: Vec<String>,
+    /// Backup repository: a directory that all nodes share, or s3://BUCKET/PREFIX with the AWS_* environment variables
+    #[arg(long, value_name = "LOCATION")]
+    repository: Option<String>,
+    /// Network from which clients may connect with TLS and a password, or "none" (repeatable) [default: this machine's
+    /// subnets; none for an existing database]
+    #[arg(long, value_name = "CIDR")]
+    allow: Vec<String>,
+    /// PostgreSQL's port [default: 5432]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+    /// The agent's TCP and UDP port [default: 7432]
+    #[arg(long, value_name = "PORT")]
+    peer_port: Option<u16>,
+    /// Port for health checks and metrics [default: 8008]
+    #[arg(long, value_name = "PORT")]
+    http_port: Option<u16>,
+    /// The agent's state directory [default: /var/lib/pgctl]
+    #[arg(long, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
+}
+
+fn refused(message: String, next: &str) -> Failure {
+    Failure::Refused {
+        id: "cannot-set-up".to_owned(),
+        message,
+        next: next.to_owned(),
+    }
+}
+
+pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
+    let Options { node, config, .. } = &args.options;
+    if node.witness {
+        return Err(Failure::usage(
+            "the first node needs a database; add a witness with \"pgctl join --witness\"",
+        ));
+    }
+    let cluster_name = args.cluster_name.as_deref().unwrap_or("main");
+    let mut file = match NodeFile::existing(config, node, args.cluster_name.as_deref())? {
+        Some(file) => file,
+        None => {
+            let secret = trust::Secret::generate().map_err(|error| Failure::local(error.to_string()))?;
+            let secret = new_secret_file(config, &secret.line())?;
+            let file = NodeFile::new(config, node, cluster_name, machine::address(node, None)?, None)?;
+            network::check_ports(&file, None).await?;
+            file.install()?;
+            secret.map(NewFile::finish).transpose()?;
+            file
+        }
+    };
+    let session = session_with(&globals, file.peer()?, &file.secret_file())?;
+    let is_started = service::start(&args.options)?;
+    if is_started && !args.options.no_wait {
+        wait_until_ready(&session, file.name()?, |cluster, _| cluster.writable).await?;
+    }
+    // A node that loses its state must not create a second cluster.
+    if session.cluster().await.is_ok() {
+        file.forbid_bootstrap()?;
+    }
+    let mut command = format!(
+        "pgctl join {} --token {}",
+        file.peer()?,
+        token::issue(&file.secret_file())?
+    );
+    let mut sudo = "sudo".to_owned();
+    for (option, value) in file.shared_options() {
+        command += &format!(" {option} {}", pg_quote::shell_word(&value));
+        if value.starts_with("s3://") {
+            sudo += &format!(
+                " --preserve-env={}",
+                node_file::S3_VARIABLES.map(|(_, name)| name).join(",")
+            );
+        }
+    }
+    if file.could_bootstrap_alone()? {
+        eprintln!(
+            "Once the cluster exists, repeat this command or set cluster.join_only. Otherwise this node would create a \
+             second cluster if it lost its state."
+        );
+    }
+    if globals.output == Format::Json {
+        return output::json(
+            &serde_json::json!({ "node": file.name()?, "started": is_started, "join": command }),
+        );
+    }
+    eprintln!(
+        "Node \"{}\" is set up. Within an hour, run this on each other machine:",
+        file.name()?
+    );
+    output::line(format!("{sudo} {command}"))
+}
+
+pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
+    let Options { node, config, .. } = &args.options;
+    let member = crate::context::parse([args.member.as_str()])?.concat();
+    let existing = NodeFile::existing(config, node, None)?;
+    let secret_file = existing
+        .as_ref()
+        .map_or_else(|| node_file::secret_file(config), NodeFile::secret_file);
+    let mut secret = None;
+    if !secret_file.exists() {
+        let token = args
+            .token
+            .as_deref()
+            .ok_or_else(|| Failure::usage("specify the token from \"pgctl init\" with --token"))?;
+        secret = new_secret_file(config, &fetch_secret(&globals, &member, token, config).await?)?;
+    }
+    let session = session_with(&globals, &member, &secret_file)?;
+    let cluster = session.cluster().await?;
+    let is_new = existing.is_none();
+    let mut file = match existing {
+        Some(file) => file,
+        None => NodeFile::new(
+            config,
+            node,
+            &cluster.name,
+            machine::address(node, Some(&member))?,
+            Some(&cluster),
+        )?,
+    };
+    file.check_belongs_to(&cluster)?;
+    if is_new {
+        network::check_ports(&file, Some((&session, &cluster))).await?;
+    }
+    file.list_members(&cluster)?;
+    file.install()?;
+    if file.could_bootstrap_alone()? {
+        return Err(refused(
+            format!(
+                "file \"{}\" lists no other node, so the agent would create a second cluster",
+                config.display()
+            ),
+            "Add the cluster's nodes to cluster.members, or move the file away.",
+        ));
+    }
+    secret.map(NewFile::finish).transpose()?;
+    let name = file.name()?;
+    if cluster.members.iter().all(|member| member.name != name) {
+        let request = AddMemberRequest {
+            request: Session::request_id(),
+            name: name.to_owned(),
+            peer: file.peer()?.to_owned(),
+            witness: file.is_witness(),
+            ..AddMemberRequest::default()
+        };
+        session
+            .call(Intent::Write, async |mut client: Client| {
+                client.add_member(request.clone()).await
+            })
+            .await?;
+    }
+    let is_started = service::start(&args.options)?;
+    if is_started && !args.options.no_wait {
+        let is_ready = |_: &Cluster, member: &Member| {
+            member.voter && ["running", "streaming"].contains(&member.state.as_str())
+        };
+        wait_until_ready(&session, name, is_ready).await?;
+    }
+    match globals.output {
+        Format::Json => output::json(&serde_json::json!({ "node": name, "started": is_started })),
+        Format::Table => output::line(format!(
+            "node \"{name}\" is a member of cluster \"{}\"",
+            cluster.name
+        )),
+    }
+}
+
+fn session_with(globals: &Globals, agent: &str, secret_file: &Path) -> Result<Session, Failure> {
+    let trust = crate::proof::trust(Some(secret_file), None, false)?;
+    Ok(Session::new(vec![agent.to_owned()], globals.timeout, trust))
+}
+
+/// Writes the secret unless there is one. The file is removed again unless it is finished.
+fn new_secret_file(config: &Path, secret: &str) -> Result<Option<NewFile>, Failure> {
+    let path = node_file::secret_file(config);
+    (!path.exists())
+        .then(|| private_file(&path, &format!("{secret}\n"), 0o600))
+        .transpose()
+}
+
+fn private_file(path: &Path, text: &str, mode: u32) -> Result<NewFile, Failure> {
+    let failed = |error| {
+        refused(
+            format!("could not write file \"{}\": {error}", path.display()),
+            "Run the command with sudo.",
+        )
+    };
+    path.parent()
+        .map(std::fs::create_dir_all)
+        .transpose()
+        .map_err(failed)?;
+    let mut file = NewFile::create(path, mode)?;
+    file.write(text.as_bytes()).map_err(failed)?;
+    Ok(file)
+}
+
+async fn fetch_secret(
+    globals: &Globals,
+    member: &str,
+    token: &str,
+    config: &Path,
+) -> Result<String, Failure> {
+    let path = config.with_file_name(format!("invitation-{}", std::process::id()));
+    let _invitation = private_file(&path, &token::credential(token)?, 0o600)?;
+    let ask = async |mut client: Client| client.join(JoinRequest {}).await;
+    Ok(session_with(globals, member, &path)?
+        .call(Intent::Write, ask)
+        .await?
+        .secret)
+}
+
+/// A copy of the database may take any time. Every other state is limited.
+async fn wait_until_ready(
+    session: &Session,
+    name: &str,
+    is_ready: impl Fn(&Cluster, &Member) -> bool,
+) -> Result<(), Failure> {
+    let (mut shown, mut since) = (String::new(), Instant::now());
+    loop {
+        let cluster = session.cluster().await;
+        let member = cluster
+            .as_ref()
+            .ok()
+            .and_then(|cluster| cluster.members.iter().find(|member| member.name == name));
+        let (state, detail) = match (&cluster, member) {
+            (Ok(cluster), Some(member)) if is_ready(cluster, member) => return Ok(()),
+            (_, Some(member)) => (member.state.as_str(), member.trouble.clone()),
+            (Err(failure), _) => ("starting", failure.message()),
+            (Ok(_), None) => ("joining", String::new()),
+        };
+        if shown != state {
+            eprintln!("{name}: {state}");
+            state.clone_into(&mut shown);
+        }
+        if detail.is_empty() && ["busy", "catching-up"].contains(&state) {
+            since = Instant::now();
+        }
+        if since.elapsed() > STALL {
+            let message = format!(
+                "node \"{name}\" is not ready ({state}): {}",
+                output::text_or_dash(&detail)
+            );
+            return Err(refused(
+                message,
+                "The agent keeps trying. See \"sudo pgctl logs\", then repeat the command.",
+            ));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,254 @@
+//! Detects this machine's name, address, PostgreSQL binaries and existing data.
+
+use super::{NodeOptions, refused, service};
+use crate::failure::Failure;
+use crate::pg_tools::major_version;
+use agent_core::pg::SUPPORTED_VERSIONS;
+use nix::unistd::{Uid, User};
+use proto::control::Cluster;
+use std::net::{IpAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+pub(super) fn name() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let short = host
+        .trim()
+        .split('.')
+        .next()
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    short
+        .chars()
+        .map(|c| {
+            if c.is_ascii_alphanumeric() || c == '_' {
+                c
+            } else {
+                '-'
+            }
+        })
+        .take(40)
+        .collect()
+}
+
+/// The source address of the route to `member`, or the only address, or that of the default route.
+pub(super) fn address(options: &NodeOptions, member: Option<&str>) -> Result<IpAddr, Failure> {
+    // Connecting a UDP socket chooses a route, and sends nothing.
+    let source_for = |target: &str| {
+        ["0.0.0.0:0", "[::]:0"].iter().find_map(|any| {
+            let socket = UdpSocket::bind(any).ok()?;
+            socket
+                .connect(target)
+                .and_then(|()| socket.local_addr())
+                .ok()
+                .map(|it| it.ip())
+        })
+    };
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let own = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
+    let own: Vec<IpAddr> = own
+        .filter(|ip| !ip.is_loopback() && !ip.is_link_local())
+        .map(IpAddr::from)
+        .collect();
+    let detected = match (member, own.as_slice()) {
+        (Some(member), _) => source_for(member),
+        (None, [only]) => Some(*only),
+        (None, _) => source_for("192.0.2.1:9"),
+    };
+    options.address.or(detected).ok_or_else(|| {
+        refused(
+            format!("could not choose an address among {own:?}"),
+            "Specify it with --address.",
+        )
+    })
+}
+
+/// This node's server.
+pub(super) struct Server {
+    pub account: User,
+    pub data_dir: PathBuf,
+    pub bin_dir: PathBuf,
+    pub is_running: bool,
+    /// The port of an existing server.
+    pub adopted_port: Option<u16>,
+}
+
+pub(super) fn server(
+    options: &NodeOptions,
+    cluster_name: &str,
+    cluster: Option<&Cluster>,
+) -> Result<Server, Failure> {
+    let account = match Uid::effective() {
+        uid if uid.is_root() => User::from_name("postgres"),
+        uid => User::from_uid(uid),
+    };
+    let account = account.ok().flatten();
+    let account = account.ok_or_else(|| {
+        refused(
+            "user \"postgres\" does not exist".to_owned(),
+            "Install PostgreSQL first.",
+        )
+    })?;
+    if Uid::effective().is_root() {
+        os_account::register(&account).map_err(|error| Failure::local(error.to_string()))?;
+    }
+    let data_dir = absolute(
+        options
+            .data_dir
+            .as_ref()
+            .unwrap_or(&account.dir.join(cluster_name)),
+    )?;
+    let of_data = existing_version(&data_dir, cluster)?;
+    let of_cluster = cluster.and_then(|cluster| {
+        cluster
+            .members
+            .iter()
+            .map(|member| member.version_num / 10_000)
+            .max()
+    });
+    let is_running = of_data.is_some() && is_running(&data_dir);
+    if is_running && !data_dir.join("postgresql.conf").exists() {
+        let message = format!(
+            "the server in \"{}\" is running, with its configuration in another directory",
+            data_dir.display()
+        );
+        return Err(refused(
+            message,
+            "Stop it with \"sudo systemctl disable --now postgresql\", and repeat the command.",
+        ));
+    }
+    if of_data.is_some() {
+        service::check_no_other_unit()?;
+    }
+    let adopted_port = of_data.map(|major| configured_port(&data_dir, major));
+    let bin_dir = binaries(
+        options.bin_dir.as_deref(),
+        of_data.or(of_cluster.filter(|major| *major > 0)),
+    )?;
+    Ok(Server {
+        account,
+        data_dir,
+        bin_dir,
+        is_running,
+        adopted_port,
+    })
+}
+
+pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+    std::path::absolute(path)
+        .map_err(|error| Failure::usage(format!("invalid path \"{}\": {error}", path.display())))
+}
+
+/// The major version of the data that the node would adopt. Any other content is an error.
+fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option<u32>, Failure> {
+    let unusable = |why: &str| {
+        let message = format!("cannot use directory \"{}\": {why}", data_dir.display());
+        refused(
+            message,
+            "Nothing was changed. Move it away, or choose another one with --data-dir.",
+        )
+    };
+    match std::fs::read_dir(data_dir).map(|mut entries| entries.next().is_none()) {
+        Ok(false) => {}
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(unusable(&error.to_string()));
+        }
+        Ok(true) | Err(_) => return Ok(None),
+    }
+    let version = os_account::read_to_string(data_dir.join("PG_VERSION"))
+        .ok()
+        .and_then(|text| text.trim().split('.').next()?.parse().ok());
+    let system_id = os_account::read(data_dir.join("global/pg_control"))
+        .ok()
+        .and_then(|it| it.first_chunk().copied().map(u64::from_ne_bytes));
+    match (version.zip(system_id), cluster) {
+        (None, _) => Err(unusable(
+            "it is neither empty nor a data directory that the server's user can read",
+        )),
+        (Some((_, id)), Some(cluster)) if id.to_string() != cluster.system_id => {
+            Err(unusable("it contains another database cluster"))
+        }
+        (Some(_), None) if data_dir.join("standby.signal").exists() => {
+            Err(unusable("it is a standby; run \"pgctl init\" on its primary"))
+        }
+        (Some(_), _) => Ok(version),
+    }
+}
+
+/// The port of the running server, or else the last `port` setting in its main configuration files.
+fn configured_port(data_dir: &Path, major: u32) -> u16 {
+    let read = |path: PathBuf| os_account::read_to_string(path).unwrap_or_default();
+    let running = read(data_dir.join("postmaster.pid"))
+        .lines()
+        .nth(3)
+        .and_then(|it| it.trim().parse().ok());
+    let debian =
+        Path::new(&format!("/etc/postgresql/{major}")).join(data_dir.file_name().unwrap_or_default());
+    let files = [
+        debian.join("postgresql.conf"),
+        data_dir.join("postgresql.conf"),
+        data_dir.join("postgresql.auto.conf"),
+    ];
+    let text = files.map(read).join("\n");
+    let configured = text.lines().rev().find_map(|line| {
+        let mut words = line
+            .split([' ', '\t', '=', '\'', '#'])
+            .filter(|word| !word.is_empty());
+        let is_port = !line.trim_start().starts_with('#') && words.next()? == "port";
+        words.next().filter(|_| is_port)?.parse().ok()
+    });
+    running.or(configured).unwrap_or(5432)
+}
+
+fn is_running(data_dir: &Path) -> bool {
+    let pid = os_account::read_to_string(data_dir.join("postmaster.pid"))
+        .ok()
+        .and_then(|text| text.lines().next()?.parse::<u32>().ok());
+    let directory = pid.and_then(|pid| std::fs::read_link(format!("/proc/{pid}/cwd")).ok());
+    directory.is_some() && directory == data_dir.canonicalize().ok()
+}
+
+fn binaries(given: Option<&Path>, required: Option<u32>) -> Result<PathBuf, Failure> {
+    let below = |parent: &str, prefix: &'static str| {
+        let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
+        entries
+            .filter(move |entry| entry.file_name().to_string_lossy().starts_with(prefix))
+            .map(|entry| entry.path().join("bin"))
+    };
+    let in_path: Vec<PathBuf> =
+        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
+    let candidates: Vec<PathBuf> = match given {
+        Some(given) => vec![absolute(given)?],
+        None => in_path
+            .into_iter()
+            .chain(below("/usr/local", "pgsql"))
+            .chain(below("/usr", "pgsql-"))
+            .chain(below("/usr/lib/postgresql", ""))
+            .collect(),
+    };
+    let installed: Vec<(u32, PathBuf)> = candidates
+        .into_iter()
+        .filter_map(|path| Some((major_version(&path)?, path)))
+        .collect();
+    let is_usable = |major: &u32| {
+        SUPPORTED_VERSIONS.contains(major) && required.is_none_or(|required| required == *major)
+    };
+    let newest = installed
+        .iter()
+        .filter(|(major, _)| is_usable(major))
+        .max_by_key(|(major, _)| *major);
+    newest.map(|(_, path)| path.clone()).ok_or_else(|| {
+        let supported = format!("{} to {}", SUPPORTED_VERSIONS.start(), SUPPORTED_VERSIONS.end());
+        let found: Vec<u32> = installed.iter().map(|(major, _)| *major).collect();
+        let message = match required {
+            Some(major) if !SUPPORTED_VERSIONS.contains(&major) => {
+                format!("PostgreSQL {major} is not supported; pgctl supports {supported}")
+            }
+            Some(major) => format!("PostgreSQL {major} is required, but the versions found are {found:?}"),
+            None => format!("PostgreSQL {supported} is required, but the versions found are {found:?}"),
+        };
+        refused(
+            message,
+            "Install the PostgreSQL server package, or specify its binaries with --bin-dir.",
+        )
+    })
+}

@@ -1,0 +1,133 @@
+//! Checks that a new node's ports are free, and that it and the members reach each other.
+
+use super::node_file::NodeFile;
+use super::refused;
+use crate::failure::Failure;
+use crate::session::{Client, Intent, Session};
+use proto::control::{CheckReachabilityRequest, Cluster};
+use proto::reachability;
+use std::net::{TcpListener, UdpSocket};
+use std::time::Duration;
+
+const CHECK_WITHIN: Duration = Duration::from_secs(20);
+
+/// Without `cluster`, the node checks only that it reaches itself.
+pub(super) async fn check_ports(
+    file: &NodeFile,
+    cluster: Option<(&Session, &Cluster)>,
+) -> Result<(), Failure> {
+    let peer = file.peer()?;
+    let unusable = |address: &str, error: std::io::Error| {
+        let next = match error.kind() {
+            std::io::ErrorKind::AddrInUse => {
+                "Stop the program that uses the port, or choose another port. To adopt a PostgreSQL server, specify its --data-dir."
+            }
+            _ => "Specify an address of this machine with --address.",
+        };
+        refused(format!("could not listen on {address}: {error}"), next)
+    };
+    let postgres = file.postgres_address().filter(|_| !file.adopts_running_server());
+    let mut listeners = Vec::new();
+    for address in [
+        Some(peer),
+        file.http_address(),
+        postgres.and(file.postgres_listen_address()),
+    ]
+    .into_iter()
+    .flatten()
+    {
+        listeners.push(TcpListener::bind(address).map_err(|error| unusable(address, error))?);
+    }
+    // A server that listens only on localhost has the same Unix socket.
+    if let Some(socket) = file.unix_socket().filter(|_| postgres.is_some())
+        && std::os::unix::net::UnixStream::connect(&socket).is_ok()
+    {
+        return Err(unusable(
+            &socket.display().to_string(),
+            std::io::ErrorKind::AddrInUse.into(),
+        ));
+    }
+    let socket = UdpSocket::bind(peer).and_then(|it| {
+        it.set_nonblocking(true)
+            .and_then(|()| tokio::net::UdpSocket::from_std(it))
+    });
+    let socket = socket.map_err(|error| unusable(peer, error))?;
+    let answer = async {
+        let mut buffer = [0; 64];
+        loop {
+            if let Ok((length, from)) = socket.recv_from(&mut buffer).await
+                && let Some(answer) = reachability::answer(&buffer[..length])
+            {
+                let _ = socket.send_to(answer, from).await;
+            }
+        }
+    };
+    let own = CheckReachabilityRequest {
+        tcp: [Some(peer), postgres]
+            .into_iter()
+            .flatten()
+            .map(str::to_owned)
+            .collect(),
+        udp: peer.to_owned(),
+    };
+    let failures = tokio::select! {
+        failures = unreachable(own, cluster) => failures?,
+        () = answer => Vec::new(),
+    };
+    match failures.is_empty() {
+        true => Ok(()),
+        false => Err(refused(
+            format!("the nodes cannot reach each other: {}", failures.join("; ")),
+            "Open the agent's port (TCP and UDP) and PostgreSQL's port between all nodes, and repeat the command.",
+        )),
+    }
+}
+
+async fn unreachable(
+    own: CheckReachabilityRequest,
+    cluster: Option<(&Session, &Cluster)>,
+) -> Result<Vec<String>, Failure> {
+    let Some((session, cluster)) = cluster else {
+        return from_here(own).await;
+    };
+    let mut failures = Vec::new();
+    let running = cluster
+        .members
+        .iter()
+        .filter(|member| !["silent", "unknown"].contains(&member.state.as_str()));
+    for member in running.filter(|member| member.peer != own.udp) {
+        let serves = !member.postgres.is_empty() && member.holder && own.tcp.len() > 1;
+        let tcp = std::iter::once(member.peer.clone())
+            .chain(serves.then(|| member.postgres.clone()))
+            .collect();
+        let outbound = from_here(CheckReachabilityRequest {
+            tcp,
+            udp: member.peer.clone(),
+        })
+        .await?;
+        if outbound.is_empty() {
+            let ask = async |mut client: Client| client.check_reachability(own.clone()).await;
+            let inbound = session
+                .only_with(member.peer.clone(), CHECK_WITHIN)
+                .call(Intent::Read, ask)
+                .await?;
+            failures.extend(
+                inbound
+                    .failures
+                    .iter()
+                    .map(|failure| format!("from {} to {failure}", member.name)),
+            );
+        }
+        failures.extend(outbound);
+    }
+    Ok(failures)
+}
+
+async fn from_here(ports: CheckReachabilityRequest) -> Result<Vec<String>, Failure> {
+    let failures = tokio::task::spawn_blocking(move || reachability::check(&ports.tcp, &ports.udp)).await;
+    let failures = failures.map_err(|error| Failure::local(error.to_string()))?;
+    Ok(failures
+        .iter()
+        .map(|failure| format!("from this machine to {failure}"))
+        .collect())
+}

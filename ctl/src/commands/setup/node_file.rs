@@ -1,0 +1,455 @@
+//! Builds and writes `node.toml`.
+
+use super::{NodeOptions, machine, private_file, refused, service};
+use crate::failure::Failure;
+use crate::local_node::{self, text};
+use proto::control::Cluster;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use toml::{Table, Value, toml};
+
+/// `make install` puts it in place of the node's file. Unedited, it describes no node.
+const SAMPLE: &str = include_str!("../../../../deploy/node.toml");
+const OWN_SUBNETS: &str = "samenet";
+const NO_NETWORK: &str = "none";
+pub(super) const S3_VARIABLES: [(&str, &str); 4] = [
+    ("region", "AWS_REGION"),
+    ("endpoint", "AWS_ENDPOINT_URL"),
+    ("access_key_id", "AWS_ACCESS_KEY_ID"),
+    ("secret_access_key", "AWS_SECRET_ACCESS_KEY"),
+];
+const HEADER: &str = "# Written by pgctl init or join. docs/config.md describes every key.\n\n";
+
+pub(super) struct NodeFile {
+    path: PathBuf,
+    table: Table,
+    /// Comments would be lost, so a file that an operator has commented is never rewritten.
+    is_ours: bool,
+}
+
+pub(super) fn secret_file(config: &Path) -> PathBuf {
+    std::path::absolute(config.with_file_name("cluster.key")).unwrap_or_default()
+}
+
+fn shown(path: &Path) -> String {
+    path.display().to_string()
+}
+
+impl NodeFile {
+    /// The file of a node that is already set up. Options that contradict it are an error.
+    pub(super) fn existing(
+        path: &Path,
+        options: &NodeOptions,
+        cluster_name: Option<&str>,
+    ) -> Result<Option<NodeFile>, Failure> {
+        let content = limits::read_to_string(path);
+        if content.as_deref().map_or_else(
+            |error| error.kind() == std::io::ErrorKind::NotFound,
+            |text| text == SAMPLE,
+        ) {
+            return Ok(None);
+        }
+        let file = NodeFile {
+            path: path.to_owned(),
+            table: local_node::read(path)?,
+            is_ours: content.is_ok_and(|text| {
+                text.strip_prefix(HEADER)
+                    .is_some_and(|rest| !rest.replace(local_node::NO_HBA_ENTRY, "").contains('#'))
+            }),
+        };
+        let string = |section, key| text(&file.table, section, key).map(str::to_owned);
+        let address = |section| string(section, "listen").and_then(|it| it.parse::<SocketAddr>().ok());
+        let port = |section| address(section).map(|it| it.port().to_string());
+        let path_of = |path: &Option<PathBuf>| {
+            path.as_deref()
+                .and_then(|path| machine::absolute(path).ok())
+                .as_deref()
+                .map(shown)
+        };
+        let list = |key| {
+            file.table
+                .get("postgres")
+                .and_then(|it| it.get(key))
+                .map(Value::to_string)
+        };
+        let given_list = |items: Vec<String>| (!items.is_empty()).then(|| Value::from(items).to_string());
+        let pairs = [
+            (
+                "--cluster-name",
+                cluster_name.map(str::to_owned),
+                string("cluster", "name"),
+            ),
+            ("--name", options.name.clone(), string("node", "name")),
+            (
+                "--address",
+                options.address.map(|it| it.to_string()),
+                address("peer").map(|it| it.ip().to_string()),
+            ),
+            (
+                "--witness",
+                options.witness.then(String::new),
+                file.is_witness().then(String::new),
+            ),
+            (
+                "--data-dir",
+                path_of(&options.data_dir),
+                string("postgres", "data_dir"),
+            ),
+            (
+                "--bin-dir",
+                path_of(&options.bin_dir),
+                string("postgres", "bin_dir"),
+            ),
+            (
+                "--state-dir",
+                path_of(&options.state_dir),
+                string("node", "state_dir"),
+            ),
+            ("--port", options.port.map(|it| it.to_string()), port("postgres")),
+            (
+                "--peer-port",
+                options.peer_port.map(|it| it.to_string()),
+                port("peer"),
+            ),
+            (
+                "--http-port",
+                options.http_port.map(|it| it.to_string()),
+                port("http"),
+            ),
+            (
+                "--initdb-option",
+                given_list(options.initdb_option.clone()),
+                list("initdb_options"),
+            ),
+            (
+                "--allow",
+                given_list(options.allow.iter().map(|it| hba_entry(it)).collect()),
+                list("hba"),
+            ),
+            (
+                "--repository",
+                options
+                    .repository
+                    .as_deref()
+                    .map(|it| it.trim_end_matches('/').to_owned()),
+                file.repository(),
+            ),
+        ];
+        let is_ignored = |option: &str| file.is_witness() && ["--repository", "--allow"].contains(&option);
+        match pairs
+            .iter()
+            .find(|(option, given, written)| given.is_some() && given != written && !is_ignored(option))
+        {
+            None => Ok(Some(file)),
+            Some((option, ..)) => Err(refused(
+                format!(
+                    "this node is already set up, and {option} differs from \"{}\"",
+                    path.display()
+                ),
+                "Edit that file and run \"sudo systemctl reload pgctl-agent\".",
+            )),
+        }
+    }
+
+    /// `cluster` is the one to join.
+    pub(super) fn new(
+        path: &Path,
+        options: &NodeOptions,
+        cluster_name: &str,
+        ip: IpAddr,
+        cluster: Option<&Cluster>,
+    ) -> Result<NodeFile, Failure> {
+        let address = |port: Option<u16>, default| SocketAddr::new(ip, port.unwrap_or(default)).to_string();
+        let name = options.name.clone().unwrap_or_else(machine::name);
+        let state_dir = machine::absolute(
+            options
+                .state_dir
+                .as_deref()
+                .unwrap_or(Path::new("/var/lib/pgctl")),
+        )?;
+        if std::fs::read_dir(&state_dir).is_ok_and(|mut entries| entries.next().is_some()) {
+            let message = format!(
+                "state directory \"{}\" belongs to an earlier node",
+                state_dir.display()
+            );
+            return Err(refused(
+                message,
+                "Restore that node's node.toml, or move the directory away.",
+            ));
+        }
+        let (peer, http) = (address(options.peer_port, 7432), address(options.http_port, 8008));
+        let (state, secret, own_name, own_peer) = (
+            shown(&state_dir),
+            shown(&secret_file(path)),
+            name.clone(),
+            peer.clone(),
+        );
+        let mut table = toml! {
+            [node]
+            name = name
+            state_dir = state
+            [cluster]
+            name = cluster_name
+            members = [{ name = own_name, peer = own_peer }]
+            [peer]
+            listen = peer
+            [http]
+            listen = http
+            [security]
+            secret_file = secret
+        };
+        if !options.witness {
+            let server = machine::server(options, cluster_name, cluster)?;
+            let sockets = if nix::unistd::Uid::effective().is_root() {
+                "/run/postgresql"
+            } else {
+                "/tmp"
+            };
+            let port = options.port.or(server.adopted_port).unwrap_or(5432);
+            let any = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
+            let (listen, advertise) = (format!("{any}:{port}"), SocketAddr::new(ip, port).to_string());
+            let (data_dir, bin_dir, user) = (
+                shown(&server.data_dir),
+                shown(&server.bin_dir),
+                server.account.name,
+            );
+            let mut hba: Vec<String> = options.allow.iter().map(|network| hba_entry(network)).collect();
+            // A new entry would take precedence over those of an existing server.
+            let default = if server.adopted_port.is_some() {
+                NO_NETWORK
+            } else {
+                OWN_SUBNETS
+            };
+            hba.extend(hba.is_empty().then(|| hba_entry(default)));
+            let (initdb, is_running) = (options.initdb_option.clone(), server.is_running);
+            table.extend(toml! {
+                [postgres]
+                data_dir = data_dir
+                bin_dir = bin_dir
+                os_user = user
+                listen = listen
+                advertise = advertise
+                socket_dir = sockets
+                hba = hba
+                initdb_options = initdb
+                adopt_running = is_running
+            });
+            if let Some(location) = &options.repository {
+                service::check_archive_command()?;
+                let repositories = vec![repository(location.trim_end_matches('/'))?];
+                table.extend(toml! { archive = { repositories = repositories } });
+            }
+        }
+        Ok(NodeFile {
+            path: path.to_owned(),
+            table,
+            is_ours: true,
+        })
+    }
+
+    fn required(&self, section: &str, key: &str) -> Result<&str, Failure> {
+        let missing = || Failure::usage(format!("file \"{}\" has no {section}.{key}", self.path.display()));
+        text(&self.table, section, key).ok_or_else(missing)
+    }
+
+    pub(super) fn name(&self) -> Result<&str, Failure> {
+        self.required("node", "name")
+    }
+
+    pub(super) fn peer(&self) -> Result<&str, Failure> {
+        self.required("peer", "advertise")
+            .or_else(|_| self.required("peer", "listen"))
+    }
+
+    pub(super) fn http_address(&self) -> Option<&str> {
+        text(&self.table, "http", "listen")
+    }
+
+    pub(super) fn postgres_address(&self) -> Option<&str> {
+        text(&self.table, "postgres", "advertise").or_else(|| text(&self.table, "postgres", "listen"))
+    }
+
+    pub(super) fn postgres_listen_address(&self) -> Option<&str> {
+        text(&self.table, "postgres", "listen")
+    }
+
+    /// The options that give another node the same client networks and repository.
+    pub(super) fn shared_options(&self) -> Vec<(&'static str, String)> {
+        let entries = self
+            .table
+            .get("postgres")
+            .and_then(|it| it.get("hba")?.as_array());
+        let networks = entries
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .filter_map(|entry| {
+                let candidates = [NO_NETWORK, entry.split(' ').nth(3)?];
+                candidates.into_iter().find(|network| hba_entry(network) == entry)
+            });
+        let mut networks: Vec<&str> = networks.collect();
+        if networks == [OWN_SUBNETS] {
+            networks.clear();
+        }
+        let allowed = networks
+            .into_iter()
+            .map(|network| ("--allow", network.to_owned()));
+        allowed
+            .chain(self.repository().map(|location| ("--repository", location)))
+            .collect()
+    }
+
+    /// Whether the agent would create a new cluster if it lost its state.
+    pub(super) fn could_bootstrap_alone(&self) -> Result<bool, Failure> {
+        let written = local_node::read(&self.path)?;
+        let key = |key: &str| written.get("cluster")?.get(key);
+        let is_alone = key("members")
+            .and_then(Value::as_array)
+            .is_none_or(|members| members.len() < 2);
+        Ok(is_alone && key("join_only").and_then(Value::as_bool) != Some(true))
+    }
+
+    pub(super) fn unix_socket(&self) -> Option<PathBuf> {
+        let (_, port) = self.postgres_address()?.rsplit_once(':')?;
+        Some(Path::new(text(&self.table, "postgres", "socket_dir")?).join(format!(".s.PGSQL.{port}")))
+    }
+
+    pub(super) fn is_witness(&self) -> bool {
+        !self.table.contains_key("postgres")
+    }
+
+    pub(super) fn adopts_running_server(&self) -> bool {
+        self.table
+            .get("postgres")
+            .and_then(|it| it.get("adopt_running")?.as_bool())
+            == Some(true)
+    }
+
+    pub(super) fn secret_file(&self) -> PathBuf {
+        text(&self.table, "security", "secret_file").map_or_else(|| secret_file(&self.path), PathBuf::from)
+    }
+
+    /// The first repository, in the form of `--repository`.
+    pub(super) fn repository(&self) -> Option<String> {
+        let first = self.table.get("archive")?.get("repositories")?.get(0)?;
+        let in_bucket = |key: &str| first.get("s3")?.get(key)?.as_str();
+        let bucket = in_bucket("bucket")
+            .map(|bucket| format!("s3://{bucket}/{}", in_bucket("prefix").unwrap_or_default()));
+        let location = bucket.or_else(|| first.get("path")?.as_str().map(str::to_owned))?;
+        Some(location.trim_end_matches('/').to_owned())
+    }
+
+    pub(super) fn check_belongs_to(&self, cluster: &Cluster) -> Result<(), Failure> {
+        let (name, peer, own) = (self.name()?, self.peer()?, self.required("cluster", "name")?);
+        let is_listed = cluster.members.iter().any(|member| member.name == name);
+        let is_founder = self
+            .table
+            .get("cluster")
+            .and_then(|it| it.get("members")?.as_array())
+            .is_some_and(|it| it.len() == 1);
+        let has_state =
+            std::fs::read_dir(self.required("node", "state_dir")?).is_ok_and(|mut it| it.next().is_some());
+        if own != cluster.name || (is_founder && has_state && !is_listed) {
+            let message = format!("this node is already set up for another cluster, named \"{own}\"");
+            return Err(refused(
+                message,
+                "Stop its agent, and move node.toml and its directories away.",
+            ));
+        }
+        match cluster
+            .members
+            .iter()
+            .find(|member| (member.name == name) != (member.peer == peer))
+        {
+            None => Ok(()),
+            Some(other) => Err(refused(
+                format!(
+                    "the cluster already has node \"{}\" at {}",
+                    other.name, other.peer
+                ),
+                "Choose another --name, or first remove that node with \"pgctl member remove\".",
+            )),
+        }
+    }
+
+    fn set(&mut self, key: &str, value: Value) {
+        if let Some(Value::Table(cluster)) = self.table.get_mut("cluster") {
+            cluster.insert(key.to_owned(), value);
+        }
+    }
+
+    /// Lists the current members, through which the agent finds the cluster.
+    pub(super) fn list_members(&mut self, cluster: &Cluster) -> Result<(), Failure> {
+        let own = (self.name()?, self.peer()?, self.is_witness());
+        let others = cluster.members.iter().filter(|member| member.name != own.0);
+        let others = others.map(|member| {
+            (
+                member.name.as_str(),
+                member.peer.as_str(),
+                member.kind == "witness",
+            )
+        });
+        let entry =
+            |(name, peer, witness): (&str, &str, bool)| toml! { name = name peer = peer witness = witness };
+        let members: Vec<Table> = others.chain([own]).map(entry).collect();
+        self.set("members", members.into());
+        self.set("join_only", true.into());
+        Ok(())
+    }
+
+    pub(super) fn forbid_bootstrap(&mut self) -> Result<(), Failure> {
+        self.set("join_only", true.into());
+        self.install()
+    }
+
+    /// Replaces the file, if the agent accepts the new content.
+    pub(super) fn install(&self) -> Result<(), Failure> {
+        let content = format!("{HEADER}{}", self.table);
+        if !self.is_ours || limits::read_to_string(&self.path).is_ok_and(|text| text == content) {
+            return Ok(());
+        }
+        let draft = self.path.with_extension(format!("new-{}", std::process::id()));
+        let file = private_file(&draft, &content, 0o640)?;
+        service::check_config(&draft)?;
+        file.finish()?;
+        std::fs::rename(&draft, &self.path).map_err(|error| {
+            Failure::local(format!(
+                "could not write file \"{}\": {error}",
+                self.path.display()
+            ))
+        })
+    }
+}
+
+fn hba_entry(network: &str) -> String {
+    match network {
+        NO_NETWORK => crate::local_node::NO_HBA_ENTRY.to_owned(),
+        _ => format!("hostssl all all {network} scram-sha-256"),
+    }
+}
+
+fn repository(location: &str) -> Result<Table, Failure> {
+    let Some(bucket) = location.strip_prefix("s3://") else {
+        if !Path::new(location).is_absolute() || !Path::new(location).is_dir() {
+            let message =
+                format!("repository \"{location}\" is neither an existing directory nor an s3:// location");
+            return Err(refused(
+                message,
+                "Mount the shared directory on every node, and specify its absolute path.",
+            ));
+        }
+        return Ok(toml! { name = "main" path = location });
+    };
+    let (bucket, prefix) = bucket.split_once('/').unwrap_or((bucket, ""));
+    let mut s3 = toml! { bucket = bucket prefix = prefix };
+    if std::env::var_os("AWS_REGION").is_none() {
+        return Err(refused(
+            "an s3:// repository needs the environment variable AWS_REGION".to_owned(),
+            "Set the same AWS_* variables on every node, and pass them on with \"sudo --preserve-env\".",
+        ));
+    }
+    for (key, variable) in S3_VARIABLES {
+        s3.extend(std::env::var(variable).map(|value| (key.to_owned(), value.into())));
+    }
+    Ok(toml! { name = "main" s3 = s3 })
+}

@@ -1,0 +1,128 @@
+//! Runs the agent's configuration check, and starts its systemd service.
+
+use super::{Options, machine, refused};
+use crate::failure::Failure;
+use crate::local_node::DEFAULT_CONFIG;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+const UNIT: &str = include_str!("../../../../deploy/systemd/pgctl-agent.service");
+const SYSTEMD_RUNS: &str = "/run/systemd/system";
+const UNIT_FILE: &str = "/etc/systemd/system/pgctl-agent.service";
+
+/// The three programs are installed in one directory.
+fn program(name: &str) -> Result<PathBuf, Failure> {
+    let path = std::env::current_exe()
+        .map_err(|error| Failure::local(error.to_string()))?
+        .with_file_name(name);
+    match path.is_file() {
+        true => Ok(path),
+        false => Err(refused(
+            format!("program \"{}\" is missing", path.display()),
+            "Install pgctl, pgctl-agent and pgctl-wal together.",
+        )),
+    }
+}
+
+/// Returns the error output if the command fails.
+fn run(command: &mut Command) -> Result<(), String> {
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| error.to_string())?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+    }
+}
+
+pub(super) fn check_config(file: &Path) -> Result<(), Failure> {
+    run(Command::new(program("pgctl-agent")?)
+        .arg("--check-config")
+        .arg("--config")
+        .arg(file))
+    .map_err(|why| {
+        refused(
+            format!("the agent rejects the configuration: {why}"),
+            "Correct the options. Nothing was changed.",
+        )
+    })
+}
+
+/// `cargo install` can put the programs into a private home directory.
+pub(super) fn check_archive_command() -> Result<(), Failure> {
+    let helper = program("pgctl-wal")?;
+    os_account::open(&helper).map(drop).map_err(|error| {
+        let message = format!("the server's user cannot run \"{}\": {error}", helper.display());
+        refused(
+            message,
+            "Install the programs in /usr/local/bin, as with \"cargo install --root /usr/local\".",
+        )
+    })
+}
+
+/// After a failover and a reboot, another unit would start the adopted server as a second primary.
+pub(super) fn check_no_other_unit() -> Result<(), Failure> {
+    if !Path::new(SYSTEMD_RUNS).exists() {
+        return Ok(());
+    }
+    let listed = Command::new("systemctl")
+        .args([
+            "list-unit-files",
+            "--state=enabled",
+            "--no-legend",
+            "postgresql*.service",
+            "patroni*.service",
+        ])
+        .output()
+        .map_err(|error| Failure::local(format!("could not run systemctl: {error}")))?;
+    match String::from_utf8_lossy(&listed.stdout).split_whitespace().next() {
+        None => Ok(()),
+        Some(unit) => Err(refused(
+            format!("unit {unit} could start this server at boot, but only the agent may start it"),
+            &format!("Run \"sudo systemctl disable {unit}\", and repeat the command."),
+        )),
+    }
+}
+
+/// Returns whether the agent was started.
+pub(super) fn start(options: &Options) -> Result<bool, Failure> {
+    if options.no_start {
+        return Ok(false);
+    }
+    let (agent, config) = (program("pgctl-agent")?, machine::absolute(&options.config)?);
+    if !Path::new(SYSTEMD_RUNS).exists() || config != Path::new(DEFAULT_CONFIG) {
+        eprintln!(
+            "The service was not started. Run: {} --config {}",
+            agent.display(),
+            config.display()
+        );
+        return Ok(false);
+    }
+    let systemctl = |arguments: &[&str]| run(Command::new("systemctl").args(arguments));
+    let failed = |why: String| {
+        refused(
+            format!("could not start the service: {why}"),
+            "See \"sudo pgctl logs --agent\", then repeat the command.",
+        )
+    };
+    if systemctl(&["cat", "pgctl-agent.service"]).is_err() {
+        let unit = UNIT.replace("/usr/local/bin/pgctl-agent", &agent.display().to_string());
+        std::fs::write(UNIT_FILE, unit).map_err(|error| failed(format!("{UNIT_FILE}: {error}")))?;
+    }
+    systemctl(&["daemon-reload"]).map_err(failed)?;
+    // An agent without a cluster may be running with an outdated member list.
+    let is_running = systemctl(&["is-active", "pgctl-agent"]).is_ok();
+    systemctl(&["enable", "--now", "pgctl-agent"]).map_err(failed)?;
+    if is_running && !has_cluster() {
+        systemctl(&["restart", "pgctl-agent"]).map_err(failed)?;
+    }
+    Ok(true)
+}
+
+fn has_cluster() -> bool {
+    let status = Command::new("systemctl")
+        .args(["show", "--property=StatusText", "pgctl-agent"])
+        .output();
+    !status.is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains("waiting for the cluster"))
+}

@@ -1,0 +1,40 @@
+//! The join token: an invitation for any node, with its PEM blocks on one line.
+
+use crate::failure::Failure;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+use trust::Role;
+
+const VALID_FOR: Duration = Duration::from_secs(3600);
+
+pub(super) fn issue(secret_file: &Path) -> Result<String, Failure> {
+    let until = UNIX_EPOCH + Duration::from_millis(crate::wall_time::now_ms().unsigned_abs()) + VALID_FOR;
+    let credential = trust::grant(secret_file, trust::ANY_NODE, Role::Joiner, until);
+    let credential = credential.map_err(|error| Failure::local(error.to_string()))?;
+    let blocks = credential.split("-----").skip(2).step_by(4);
+    Ok(blocks
+        .map(|block| block.split_whitespace().collect::<String>())
+        .collect::<Vec<_>>()
+        .join("."))
+}
+
+/// The content of a credential file: a certificate, its key, and the CA certificates.
+pub(super) fn credential(token: &str) -> Result<String, Failure> {
+    let blocks: Vec<&str> = token.trim().split('.').collect();
+    let is_base64 = |block: &&str| {
+        !block.is_empty()
+            && block
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "+/=".contains(c))
+    };
+    if blocks.len() < 3 || !blocks.iter().all(is_base64) {
+        return Err(Failure::usage(
+            "invalid token; copy the whole line that \"pgctl init\" printed",
+        ));
+    }
+    let pem = blocks.iter().enumerate().map(|(number, block)| {
+        let label = if number == 1 { "PRIVATE KEY" } else { "CERTIFICATE" };
+        format!("-----BEGIN {label}-----\n{block}\n-----END {label}-----\n")
+    });
+    Ok(pem.collect())
+}

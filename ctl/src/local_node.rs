@@ -1,0 +1,111 @@
+//! The node on this machine, as its configuration file or the agent's environment variables describe it.
+
+use crate::failure::Failure;
+use agent_core::redact;
+use nix::unistd::{Uid, User, seteuid};
+use std::path::{Path, PathBuf};
+use toml::{Table, Value};
+
+pub const DEFAULT_CONFIG: &str = "/etc/pgctl/node.toml";
+/// A value for `postgres.hba` that leaves authentication as it is. An empty list would accept passwords from anywhere.
+pub const NO_HBA_ENTRY: &str = "# Clients use the existing entries below.";
+
+/// Reads a node file. Like the agent, it uses `PGCTL_SECTION__KEY` variables if the default file does not exist.
+pub fn read(path: &Path) -> Result<Table, Failure> {
+    let shown = path.display();
+    if path == Path::new(DEFAULT_CONFIG) && !path.exists() && std::env::var_os("PGCTL_NODE__NAME").is_some() {
+        return Ok(from_environment());
+    }
+    let text = limits::read_to_string(path).map_err(|error| {
+        let hint = match error.kind() {
+            std::io::ErrorKind::PermissionDenied => "run pgctl with sudo, or specify a file with --config",
+            _ => "specify a file with --config",
+        };
+        Failure::usage(format!("could not read file \"{shown}\": {error}; {hint}"))
+    })?;
+    text.parse().map_err(|error| unparsable(path, &error))
+}
+
+pub fn unparsable(path: &Path, error: &toml::de::Error) -> Failure {
+    Failure::usage(format!(
+        "could not parse file \"{}\": {}",
+        path.display(),
+        redact::toml_error(error.message())
+    ))
+}
+
+fn from_environment() -> Table {
+    let mut file = Table::new();
+    for (name, text) in
+        std::env::vars_os().filter_map(|(name, text)| name.into_string().ok().zip(text.into_string().ok()))
+    {
+        let name = name.to_ascii_lowercase();
+        let Some((section, key)) = name.strip_prefix("pgctl_").and_then(|rest| rest.split_once("__")) else {
+            continue;
+        };
+        let structured = format!("value = {text}")
+            .parse::<Table>()
+            .ok()
+            .filter(|_| text.starts_with(['[', '{']));
+        let value = structured
+            .and_then(|mut table| table.remove("value"))
+            .unwrap_or(Value::String(text));
+        if let Value::Table(section) = file.entry(section).or_insert_with(|| Table::new().into()) {
+            section.insert(key.to_owned(), value);
+        }
+    }
+    file
+}
+
+/// The string at `section.key`.
+pub fn text<'a>(file: &'a Table, section: &str, key: &str) -> Option<&'a str> {
+    file.get(section)?.get(key)?.as_str()
+}
+
+/// The Unix socket on which this node's server accepts its superuser by peer authentication.
+pub struct LocalServer {
+    pub cluster: String,
+    pub node: String,
+    pub socket_dir: String,
+    pub port: String,
+    pub superuser: String,
+    pub account: User,
+}
+
+impl LocalServer {
+    /// `None` unless root runs the command on a data node, and libpq's variables choose no other server or user.
+    pub fn for_root() -> Option<LocalServer> {
+        let is_chosen = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGUSER", "PGSERVICE"]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some());
+        if !Uid::effective().is_root() || is_chosen {
+            return None;
+        }
+        let path = std::env::var_os("PGCTL_NODE_CONFIG").map_or(DEFAULT_CONFIG.into(), PathBuf::from);
+        let file = read(&path).ok()?;
+        let key = |key| text(&file, "postgres", key);
+        key("data_dir")?;
+        Some(LocalServer {
+            cluster: text(&file, "cluster", "name")?.to_owned(),
+            node: text(&file, "node", "name")?.to_owned(),
+            socket_dir: key("socket_dir").unwrap_or("/run/pgctl").to_owned(),
+            port: key("listen")
+                .and_then(|it| it.rsplit_once(':'))
+                .map_or("5432", |(_, port)| port)
+                .to_owned(),
+            superuser: key("superuser").unwrap_or("postgres").to_owned(),
+            account: User::from_name(key("os_user").unwrap_or("postgres")).ok()??,
+        })
+    }
+
+    /// Runs `connect` as the server's account. The server checks the account only when the socket is connected.
+    pub async fn as_account<T>(&self, connect: impl Future<Output = T>) -> Result<T, Failure> {
+        let switch = |uid| {
+            seteuid(uid)
+                .map_err(|error| Failure::local(format!("could not switch to user ID {uid}: {error}")))
+        };
+        switch(self.account.uid)?;
+        let connected = connect.await;
+        switch(Uid::from_raw(0)).map(|()| connected)
+    }
+}

@@ -1,0 +1,59 @@
+//! Checks that another node's ports can be reached, before that node is a member.
+//!
+//! An agent's UDP port answers a probe of fixed length with a different datagram of the same length, so the probe can be
+//! neither amplified nor looped.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use std::time::Duration;
+
+const PROBE: &[u8] = b"pgctl-reachable?";
+const ANSWER: &[u8] = b"pgctl-reachable!";
+const TIMEOUT: Duration = Duration::from_secs(3);
+const ATTEMPTS: u32 = 6;
+
+/// The answer to `datagram`, if that is a probe.
+#[must_use]
+pub fn answer(datagram: &[u8]) -> Option<&'static [u8]> {
+    (datagram == PROBE).then_some(ANSWER)
+}
+
+/// Tries each `host:port`, and describes those that could not be reached. Blocks for up to 3 s per address.
+#[must_use]
+pub fn check(tcp: &[String], udp: &str) -> Vec<String> {
+    let connect = |address| TcpStream::connect_timeout(&address, TIMEOUT).map(drop);
+    let tcp = tcp
+        .iter()
+        .map(|address| (address.as_str(), "TCP", resolve(address).and_then(connect)));
+    let all = tcp.chain([(udp, "UDP", resolve(udp).and_then(probe))]);
+    let failures = all
+        .filter_map(|(address, protocol, result)| Some(format!("{address} ({protocol}): {}", result.err()?)));
+    failures.collect()
+}
+
+fn resolve(address: &str) -> io::Result<SocketAddr> {
+    address
+        .to_socket_addrs()?
+        .next()
+        .ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+fn probe(address: SocketAddr) -> io::Result<()> {
+    let socket = match address {
+        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
+        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
+    }?;
+    socket.set_read_timeout(Some(TIMEOUT / ATTEMPTS))?;
+    let mut buffer = [0; 64];
+    for _ in 0..ATTEMPTS {
+        socket.send_to(PROBE, address)?;
+        // A node that listens on all addresses may answer from another one.
+        if socket
+            .recv_from(&mut buffer)
+            .is_ok_and(|(length, _)| &buffer[..length] == ANSWER)
+        {
+            return Ok(());
+        }
+    }
+    Err(io::Error::new(io::ErrorKind::TimedOut, "no answer"))
+}

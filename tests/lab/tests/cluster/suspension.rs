@@ -1,0 +1,158 @@
+//! An expired lease freezes the primary, which resumes with its sessions unless another node has taken over.
+
+use crate::partition::lab_with_network;
+use crate::scene::{RECOVERY, Scene};
+use anyhow::{Context, Result, ensure};
+use lab::{Node, sql, wait_until};
+use nix::sys::signal::Signal;
+use std::time::{Duration, Instant};
+use tokio_postgres::{Client, NoTls};
+
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
+async fn connect(node: &Node) -> Result<Client> {
+    let (client, connection) = sql::config(node.pg_address()?).connect(NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+async fn open_transaction(node: &Node) -> Result<Client> {
+    let client = connect(node).await?;
+    client
+        .batch_execute("BEGIN; SET LOCAL synchronous_commit = local; CREATE TABLE kept ()")
+        .await?;
+    Ok(client)
+}
+
+async fn wait_for_log(node: &Node, text: &str) -> Result<()> {
+    wait_until(text, RECOVERY, || async {
+        let log = node.log_tail(200);
+        ensure!(log.contains(text), "{log}");
+        Ok(())
+    })
+    .await
+}
+
+async fn history(scene: &Scene) -> Result<String> {
+    scene.cluster.pgctl_ok(&["history", "--steps"]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
+    let Some(lab) = lab_with_network() else {
+        return Ok(());
+    };
+    let scene = Scene::start(&lab, "outage", |cluster| cluster.timing("default")).await?;
+    let (primary, before) = (scene.cluster.node(&scene.first), history(&scene).await?);
+    let session = open_transaction(primary).await?;
+    for name in scene.cluster.names() {
+        scene.cluster.isolate_from_peers(&name)?;
+    }
+    wait_for_log(primary, "suspended the server").await?;
+    let mut commit = Box::pin(session.batch_execute("COMMIT"));
+    // With the lease, this makes an outage of 8 s, which is longer than hang_after_ms.
+    let early = tokio::time::timeout(Duration::from_secs(6), &mut commit).await;
+    ensure!(early.is_err(), "a suspended server replied: {early:?}");
+    ensure!(
+        !primary.says("/primary").await,
+        "a suspended server passes the health check"
+    );
+    scene.cluster.heal()?;
+    tokio::time::timeout(RECOVERY, commit)
+        .await?
+        .with_context(|| primary.log_tail(40))?;
+    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    ensure!(history(&scene).await? == before, "{}", primary.log_tail(40));
+    let metrics = primary.http("/metrics").await?.body;
+    let silence = metrics
+        .lines()
+        .filter(|line| line.starts_with("pgctl_peer_longest_silence_seconds"));
+    let mut seconds = silence.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    ensure!(seconds.any(|seconds| seconds >= 6.0), "{metrics}");
+    scene.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspended_primary_never_resumes_after_a_failover() -> Result<()> {
+    let Some(lab) = lab_with_network() else {
+        return Ok(());
+    };
+    let scene = Scene::start(&lab, "replaced", |cluster| cluster.timing("default")).await?;
+    let old = scene.cluster.node(&scene.first);
+    let session = open_transaction(old).await?;
+    // It replies all the time, so a reply is held back when the packet filter closes.
+    let busy = connect(old).await?;
+    let last_reply = tokio::spawn(async move {
+        let mut last = Instant::now();
+        while busy.batch_execute("SELECT pg_sleep(0.1)").await.is_ok() {
+            last = Instant::now();
+        }
+        last
+    });
+    scene.cluster.isolate_from_peers(&scene.first)?;
+    wait_for_log(old, "suspended the server").await?;
+    let commit = tokio::spawn(async move { session.batch_execute("COMMIT").await });
+    scene.cluster.wait_for_primary(RECOVERY).await?;
+    let promoted = Instant::now();
+    scene.cluster.heal()?;
+    let last_reply = tokio::time::timeout(RECOVERY, last_reply).await??;
+    ensure!(
+        last_reply < promoted,
+        "the old primary replied after the failover"
+    );
+    let outcome = tokio::time::timeout(RECOVERY, commit).await??;
+    if outcome.is_ok() {
+        lab::forbid_retry("the old primary acknowledged a commit after the failover");
+    }
+    ensure!(outcome.is_err(), "{}", old.log_tail(40));
+    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    let steps = history(&scene).await?;
+    ensure!(
+        ["pledges ", "promotion "].iter().all(|step| steps.contains(step)),
+        "{steps}"
+    );
+    scene.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_that_outlasts_the_lease_loses_no_session() -> Result<()> {
+    let Some(lab) = lab_with_network() else {
+        return Ok(());
+    };
+    let mut scene = Scene::start(&lab, "restart", |cluster| cluster.timing("default")).await?;
+    let (name, before) = (scene.first.clone(), history(&scene).await?);
+    let session = open_transaction(scene.cluster.node(&name)).await?;
+    let agent = scene.cluster.node_mut(&name).agent().context("no agent")?;
+    agent.signal(Signal::SIGTERM)?;
+    agent.wait().await?;
+    wait_for_log(scene.cluster.node(&name), "suspended the server").await?;
+    // Past the end of the voters' promises.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    scene.cluster.node_mut(&name).start().await?;
+    let commit = tokio::time::timeout(RECOVERY, session.batch_execute("COMMIT")).await?;
+    commit.with_context(|| scene.cluster.node(&name).log_tail(40))?;
+    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    ensure!(
+        history(&scene).await? == before,
+        "{}",
+        scene.cluster.node(&name).log_tail(40)
+    );
+    scene.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspended_server_is_killed_if_its_guard_dies() -> Result<()> {
+    let Some(lab) = lab_with_network() else {
+        return Ok(());
+    };
+    let scene = Scene::start(&lab, "unguarded", |cluster| cluster.timing("default")).await?;
+    let primary = scene.cluster.node(&scene.first);
+    for name in scene.cluster.names() {
+        scene.cluster.isolate_from_peers(&name)?;
+    }
+    wait_for_log(primary, "suspended the server").await?;
+    let guard = nix::unistd::Pid::from_raw(primary.guard_pid().context("no guard")?);
+    nix::sys::signal::kill(guard, Signal::SIGKILL)?;
+    wait_for_log(primary, "the server was fenced").await?;
+    scene.cluster.heal()?;
+    scene.end().await.map(drop)
+}

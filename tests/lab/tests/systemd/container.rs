@@ -1,0 +1,127 @@
+//! Agents as process 1 of containers: without root, systemd, control groups or a configuration file.
+
+use super::machine::{Machine, PATIENCE};
+use super::manual::repository;
+use super::site::Site;
+use anyhow::{Context, Result, ensure};
+use lab::wait_until;
+
+/// Starts the agent of node `$1` in new namespaces, with the image's variables and those that the manual shows.
+const RUN: &str = r#"#!/bin/sh -e
+exec unshare --pid --mount --ipc --fork --kill-child --mount-proc sh -ec '
+  mount -t tmpfs -o ro none /sys/fs/cgroup; mount -t tmpfs -o mode=755 none /run; mount -t tmpfs none /tmp
+  install -d -o postgres /volumes/$1; mount --bind /volumes/$1 /var/lib/postgresql; cd /
+  set -a; . /image.env; . /$1.env
+  exec setpriv --reuid postgres --regid postgres --clear-groups --bounding-set=-all pgctl-agent' - "$1"
+"#;
+const PGCTL: &str = "pgctl --secret-file /etc/pgctl/cluster.key -e 10.0.0.1:7432,10.0.0.2:7432,10.0.0.3:7432";
+
+fn image_variables() -> Result<String> {
+    let file = std::fs::read_to_string(repository().join("deploy/Containerfile"))?.replace("\\\n", "");
+    let line = file.lines().find_map(|line| line.strip_prefix("ENV "));
+    Ok(line.context("the image sets no variables")?.to_owned())
+}
+
+fn node_variables(number: usize) -> Result<String> {
+    let page = std::fs::read_to_string(repository().join("docs/containers.md"))?;
+    let block = page.split("```").find_map(|block| block.strip_prefix("ini\n"));
+    let lines = block.context("the manual shows no variables")?.lines();
+    let assignments = lines
+        .filter_map(|line| line.split_once('='))
+        .map(|(name, value)| {
+            let value = match name {
+                "PGCTL_NODE__NAME" => format!("n{number}"),
+                _ => value.replacen(
+                    "10.0.0.1",
+                    &format!("10.0.0.{number}"),
+                    usize::from(name.ends_with("ADVERTISE")),
+                ),
+            };
+            format!("{name}='{value}'\n")
+        });
+    Ok(assignments
+        .chain(["PGCTL_BOOTSTRAP__TIMING=wan".to_owned()])
+        .collect())
+}
+
+fn start(machine: &Machine<'_>) -> Result<String> {
+    machine.run(&format!(
+        "systemd-run -q --collect -u container /run-container {}",
+        machine.name
+    ))
+}
+
+/// Returns the primary's index once both standbys are in sync.
+async fn settled(machine: &Machine<'_>) -> Result<usize> {
+    wait_until("two standbys are in sync", PATIENCE, || async {
+        let cluster: serde_json::Value =
+            serde_json::from_str(&machine.run(&format!("{PGCTL} list -o json"))?)?;
+        let members = cluster["members"].as_array().context("no members")?;
+        let ready = members
+            .iter()
+            .filter(|it| it["state"] == "streaming" && it["in_sync_set"] == true);
+        ensure!(cluster["writable"] == true && ready.count() == 2, "{cluster}");
+        members
+            .iter()
+            .position(|it| it["holder"] == true)
+            .context("no primary")
+    })
+    .await
+}
+
+async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
+    let primary = &machines[settled(&machines[0]).await?];
+    let log = primary.run("journalctl --no-pager -u container -o cat")?;
+    ensure!(
+        log.contains("kernel lease"),
+        "the missing fencing layer is not reported:\n{log}"
+    );
+
+    let first = "first=$(pgrep -P $(systemctl show -P MainPID container))";
+    let state = primary.run(&format!(
+        "{first}; kill $first; timeout 100 tail --pid $first -f /dev/null
+         /usr/lib/postgresql/$(cat /volumes/*/data/PG_VERSION)/bin/pg_controldata /volumes/*/data | grep state:"
+    ))?;
+    ensure!(state.contains("shut down"), "{state}");
+    let history = primary.run(&format!("{PGCTL} history --last 1"))?;
+    ensure!(history.contains("switchover"), "{history}");
+    start(primary)?;
+    settled(primary).await?;
+
+    // The container outlives its agent, and reaps the children of a crashed server.
+    primary.run(&format!(
+        "{first}; pkill -9 -P $first -x postgres || true; pkill -9 -P $first -xf '.*pgctl-agent'"
+    ))?;
+    wait_until("the server runs again without zombies", PATIENCE, || async {
+        primary.run("pg_isready -h 127.0.0.1; ! ps -eo stat= | grep Z")
+    })
+    .await?;
+    settled(primary).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_container_switches_over_when_it_is_stopped() -> Result<()> {
+    let Some(site) = Site::open()? else { return Ok(()) };
+    let mut machines = [site.machine(1)?, site.machine(2)?, site.machine(3)?];
+    for (machine, number) in machines.iter_mut().zip(1..) {
+        machine.boot().await?;
+        machine.write("/run-container", RUN, 0o755)?;
+        machine.write("/image.env", &image_variables()?, 0o644)?;
+        machine.write(&format!("/n{number}.env"), &node_variables(number)?, 0o644)?;
+        machine.run("install -t /usr/local/bin $BUILT/pgctl $BUILT/pgctl-agent $BUILT/pgctl-wal")?;
+    }
+    let secret = machines[0].run("pgctl secret new")?;
+    for machine in &machines {
+        machine.write("/etc/pgctl/cluster.key", &secret, 0o600)?;
+        machine.run("chown postgres /etc/pgctl/cluster.key")?;
+        start(machine)?;
+    }
+    let result = stop_and_crash(&machines).await;
+    for machine in machines.iter().filter(|_| result.is_err()) {
+        eprintln!(
+            "{}",
+            machine.run("journalctl --no-pager -u container -o cat -n 40")?
+        );
+    }
+    result
+}
