@@ -1,7 +1,7 @@
 //! Fetches the next WAL segments of a recovery while the server replays the current one.
 
 use crate::error::Error;
-use crate::recovery::RecoveryOrder;
+use crate::recovery::{RecoveryOrder, Scan};
 use crate::repository::Repository;
 use crate::wal::Fetched;
 use crate::wal_name::{Segment, WalName};
@@ -12,12 +12,15 @@ use tokio::task::JoinHandle;
 const AHEAD_BYTES: u64 = 128 << 20;
 const AHEAD_SEGMENTS: u64 = 16;
 
-type Fetch = JoinHandle<Result<Option<Fetched>, Error>>;
+/// Yields `None` after any failure. The reader then fetches the segment itself.
+type Fetch = JoinHandle<Option<(Fetched, Option<Scan>)>>;
 
 /// [`RecoveryOrder::fetch`] for a sequential reader.
 pub struct ReadAhead {
     source: Arc<(RecoveryOrder, Repository)>,
     pending: Vec<(Segment, Fetch)>,
+    /// Set by [`ReadAhead::serve`], which needs each segment scanned.
+    scans: bool,
 }
 
 impl ReadAhead {
@@ -26,6 +29,7 @@ impl ReadAhead {
         ReadAhead {
             source: Arc::new((order, repository)),
             pending: Vec::new(),
+            scans: false,
         }
     }
 
@@ -46,8 +50,19 @@ impl ReadAhead {
         }
         for segment in next {
             if self.pending.iter().all(|(pending, _)| *pending != segment) {
-                let source = Arc::clone(&self.source);
-                let fetch = async move { source.0.fetch(&source.1, WalName::Segment(segment)).await };
+                let (source, scans) = (Arc::clone(&self.source), self.scans);
+                let fetch = async move {
+                    let fetched = source
+                        .0
+                        .fetch(&source.1, WalName::Segment(segment))
+                        .await
+                        .ok()??;
+                    let scanning = move || {
+                        let scan = scans.then(|| source.0.scan(segment, &fetched.content));
+                        (fetched, scan)
+                    };
+                    tokio::task::spawn_blocking(scanning).await.ok()
+                };
                 self.pending.push((segment, tokio::spawn(fetch)));
             }
         }
@@ -58,17 +73,22 @@ impl ReadAhead {
     /// # Errors
     /// As [`RecoveryOrder::fetch`].
     pub async fn fetch(&mut self, name: WalName) -> Result<Option<Fetched>, Error> {
+        Ok(self.take(name).await?.map(|(fetched, _)| fetched))
+    }
+
+    async fn take(&mut self, name: WalName) -> Result<Option<(Fetched, Option<Scan>)>, Error> {
         if let WalName::Segment(segment) = name {
             let position = self.pending.iter().position(|(pending, _)| *pending == segment);
             let started = position.map(|position| self.pending.remove(position).1);
             self.advance(segment);
             if let Some(fetch) = started
-                && let Ok(Ok(Some(fetched))) = fetch.await
+                && let Ok(Some(ready)) = fetch.await
             {
-                return Ok(Some(fetched));
+                return Ok(Some(ready));
             }
         }
-        self.source.0.fetch(&self.source.1, name).await
+        let fetched = self.source.0.fetch(&self.source.1, name).await?;
+        Ok(fetched.map(|fetched| (fetched, None)))
     }
 
     /// [`ReadAhead::fetch`] and then [`RecoveryOrder::guard`], for the server on the data directory `data`.
@@ -76,14 +96,18 @@ impl ReadAhead {
     /// # Errors
     /// As those two.
     pub async fn serve(&mut self, name: WalName, data: &std::path::Path) -> Result<Option<Fetched>, Error> {
-        let fetched = self.fetch(name).await?;
-        if let (WalName::Segment(segment), Some(fetched)) = (name, &fetched) {
-            self.source
-                .0
-                .guard(&self.source.1, segment, &fetched.content, data)
+        self.scans = true;
+        let Some((fetched, scan)) = self.take(name).await? else {
+            return Ok(None);
+        };
+        if let WalName::Segment(segment) = name {
+            let (order, repository) = &*self.source;
+            let scan = scan.unwrap_or_else(|| order.scan(segment, &fetched.content));
+            order
+                .guard_scanned(repository, segment, &fetched.content, scan, data)
                 .await?;
         }
-        Ok(fetched)
+        Ok(Some(fetched))
     }
 }
 

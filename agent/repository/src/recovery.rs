@@ -7,10 +7,10 @@ use crate::inventory::{Inventory, Span};
 use crate::layout::Line;
 use crate::plan::{Plan, Target};
 use crate::repository::Repository;
-use crate::tablespace_records::{finish, look};
+use crate::tablespace_records::{Found, finish, look};
 use crate::tablespaces;
 use crate::wal::Fetched;
-use crate::wal_check::{OpenRecord, check_records};
+use crate::wal_check::{Damage, OpenRecord, check_continuation, check_records};
 use crate::wal_name::{Segment, WalName};
 use agent_core::pg::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,12 @@ use std::path::Path;
 
 /// In the data directory: the last segment served, and its record that continues in the next one.
 const OPEN_RECORD: &str = "pgctl.open-record";
+
+/// The expensive part of [`RecoveryOrder::guard`], which depends only on the segment and can be done in advance.
+pub(crate) struct Scan {
+    found: Found,
+    records: Result<Option<OpenRecord>, Damage>,
+}
 
 /// What a recovery goes by.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,8 +172,26 @@ impl RecoveryOrder {
         content: &[u8],
         data: &Path,
     ) -> Result<(), Error> {
-        self.reject_damage(segment, content, data)?;
-        let found = look(content);
+        self.guard_scanned(repository, segment, content, self.scan(segment, content), data)
+            .await
+    }
+
+    pub(crate) fn scan(&self, segment: Segment, content: &[u8]) -> Scan {
+        Scan {
+            found: look(content),
+            records: check_records(segment.start(self.segment_bytes.max(1)), content, None),
+        }
+    }
+
+    pub(crate) async fn guard_scanned(
+        &self,
+        repository: &Repository,
+        segment: Segment,
+        content: &[u8],
+        Scan { found, records }: Scan,
+        data: &Path,
+    ) -> Result<(), Error> {
+        self.reject_damage(segment, content, records, data)?;
         let mut made = found.made;
         if let Some(beginning) = found.cut_off {
             let next = Segment::numbered(
@@ -196,7 +220,13 @@ impl RecoveryOrder {
     }
 
     /// With a target, PostgreSQL itself fails if the WAL ends before it.
-    fn reject_damage(&self, segment: Segment, content: &[u8], data: &Path) -> Result<(), Error> {
+    fn reject_damage(
+        &self,
+        segment: Segment,
+        content: &[u8],
+        alone: Result<Option<OpenRecord>, Damage>,
+        data: &Path,
+    ) -> Result<(), Error> {
         let bytes = self.segment_bytes.max(1);
         let number = segment.number(bytes);
         if !self.to_the_end || self.copy.is_some_and(|copy| copy.number == number) {
@@ -217,7 +247,7 @@ impl RecoveryOrder {
             let is_past = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
             self.start.is_some_and(|start| at < start) || self.ends.iter().any(is_past)
         };
-        match check_records(segment.start(bytes), content, before) {
+        match check_continuation(segment.start(bytes), content, before, alone) {
             Ok(None) => Ok(()),
             Err(damage) if is_unread(damage.at) => Ok(()),
             Ok(Some(open)) => {

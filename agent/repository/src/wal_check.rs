@@ -160,6 +160,22 @@ pub fn check_records(
     Ok(open.map(|record| OpenRecord { next_segment, record }))
 }
 
+/// The same result as [`check_records`], given `alone`, its result without `before`. Usually reads only the first pages.
+pub(crate) fn check_continuation(
+    start: Lsn,
+    content: &[u8],
+    before: Option<OpenRecord>,
+    alone: Result<Option<OpenRecord>, Damage>,
+) -> Result<Option<OpenRecord>, Damage> {
+    let Some(open) = &before else { return alone };
+    // Whole pages of any size, enough for the rest of the record and the page headers within it.
+    let head = (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1);
+    if alone.is_err() || head >= content.len() {
+        return check_records(start, content, before);
+    }
+    check_records(start, &content[..head], before).and(alone)
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
@@ -231,6 +247,33 @@ pub(crate) mod tests {
         let mut zeroed = intact;
         zeroed[positions[9]..SEGMENT].fill(0);
         assert_eq!(check(&zeroed).map_err(|it| it.fault), Err(Fault::Length));
+    }
+
+    #[test]
+    fn checking_a_segment_in_advance_gives_the_same_result() {
+        for lengths in [&[24, 20_000, 104][..], &[100], &[300_000], &[900_000]] {
+            let (intact, _) = wal(0, 1, lengths);
+            let before = check_records(Lsn(0), &intact[..SEGMENT], None).expect("intact");
+            for at in [
+                None,
+                Some(2),
+                Some(16),
+                Some(41),
+                Some(9_000),
+                Some(70_000),
+                Some(600_000),
+            ] {
+                let mut second = intact[SEGMENT..].to_vec();
+                at.into_iter().for_each(|at| second[at] ^= 1);
+                let start = Lsn(SEGMENT as u64);
+                let alone = check_records(start, &second, None);
+                assert_eq!(
+                    check_continuation(start, &second, before.clone(), alone),
+                    check_records(start, &second, before.clone()),
+                    "{lengths:?} {at:?}"
+                );
+            }
+        }
     }
 
     #[test]
