@@ -93,13 +93,13 @@ pub(super) struct Claimed {
     pub meters: agent_runner::Meters,
 }
 
-/// Takes a backup that the cluster has ordered; says what came of it. Dropping it breaks it off.
+/// Takes a backup that the cluster has ordered, and returns its ID and a description. Dropping the future cancels it.
 pub(super) async fn claimed(
     archive: Arc<Archive>,
     id: String,
     max_rate_kb: Option<u32>,
     claimed: Claimed,
-) -> Result<String, String> {
+) -> Result<(String, String), String> {
     let (tell, told) = watch::channel(BackupProgress {
         phase: "copying".to_owned(),
         ..BackupProgress::default()
@@ -121,14 +121,17 @@ pub(super) async fn claimed(
     };
     let outcome = job.run(max_rate_kb).await;
     let said = match &outcome {
-        Ok(entry) => Ok(format!(
-            "{}{} ({} stored), {} to {} on timeline {}",
-            job.sort(entry),
-            Size(entry.bytes),
-            Size(entry.stored_bytes),
-            entry.start,
-            entry.stop,
-            entry.timeline
+        Ok(entry) => Ok((
+            entry.id.clone(),
+            format!(
+                "{}{} ({} stored), {} to {} on timeline {}",
+                job.sort(entry),
+                Size(entry.bytes),
+                Size(entry.stored_bytes),
+                entry.start,
+                entry.stop,
+                entry.timeline
+            ),
         )),
         Err(error) => Err(error.clone()),
     };
@@ -444,7 +447,7 @@ impl Job {
         self.tell(|progress| match outcome {
             Ok(entry) => {
                 tracing::info!(
-                    backup = self.id,
+                    backup = entry.id,
                     bytes = entry.bytes,
                     stored = entry.stored_bytes,
                     "base backup completed"

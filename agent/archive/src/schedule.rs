@@ -46,7 +46,7 @@ fn record(record: &DutyRecord) -> WorkRecord {
     };
     WorkRecord {
         kind: record.kind.name().to_owned(),
-        id: record.id.clone(),
+        id: record.result_id().to_owned(),
         node: record.node.clone(),
         due_unix_ms: record.due.map(|due| due.0),
         attempt: record.attempt,

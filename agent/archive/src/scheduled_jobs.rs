@@ -30,6 +30,8 @@ pub(super) struct Done {
     pub alarm: bool,
     /// Of a drill: what was restored.
     pub drilled: Vec<Drilled>,
+    /// Of a backup: its ID, if that is not the job's.
+    pub resumed: Option<String>,
 }
 
 impl From<String> for Done {
@@ -175,7 +177,16 @@ fn begin(
                 meters: meters.clone(),
                 seal: Box::new(move || seal(Arc::clone(&seal_with), sealed.clone()).boxed()),
             };
-            async move { Ok(backups::claimed(archive, duty.id, rate, claimed).await?.into()) }.boxed()
+            let records_id = state.level >= 3;
+            async move {
+                let (id, text) = backups::claimed(archive, duty.id.clone(), rate, claimed).await?;
+                Ok(Done {
+                    text,
+                    resumed: Some(id).filter(|id| records_id && *id != duty.id),
+                    ..Done::default()
+                })
+            }
+            .boxed()
         }
         DutyKind::Drill => {
             let turn = drill::turn(&archive, state);
@@ -257,6 +268,7 @@ async fn end(
         outcome: ended,
         text: done.text,
         drilled: done.drilled,
+        resumed: done.resumed,
     };
     let command = Command::Duty(Box::new(DutyChange::End { record }));
     match consensus.propose(command, PROPOSAL).await {
@@ -286,6 +298,7 @@ pub(super) async fn done_by_hand(
         outcome: DutyOutcome::Done,
         text: done.text,
         drilled: done.drilled,
+        resumed: done.resumed,
     };
     let command = Command::Duty(Box::new(DutyChange::End { record }));
     if let Err(error) = consensus.propose(command, PROPOSAL).await {

@@ -82,6 +82,17 @@ pub struct DutyRecord {
     /// Of a drill that came off: what it has restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drilled: Vec<Drilled>,
+    /// The interrupted backup that this run completed. The backup keeps that ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed: Option<String>,
+}
+
+impl DutyRecord {
+    /// The ID under which the result is in the repository.
+    #[must_use]
+    pub fn result_id(&self) -> &str {
+        self.resumed.as_ref().unwrap_or(&self.id)
+    }
 }
 
 /// A backup that a drill has restored.
@@ -266,6 +277,7 @@ impl ClusterState {
                     outcome: DutyOutcome::Skipped,
                     text: why.clone(),
                     drilled: Vec::new(),
+                    resumed: None,
                 };
                 self.duties.handled.insert(*kind, *due);
                 self.keep_record(record);
@@ -394,6 +406,7 @@ impl ClusterState {
             outcome: DutyOutcome::Skipped,
             text: why.to_owned(),
             drilled: Vec::new(),
+            resumed: None,
         });
         Applied::Done
     }
@@ -406,7 +419,7 @@ impl ClusterState {
             DutyOutcome::Skipped => "skipped",
             DutyOutcome::Alarm => "alarm",
         };
-        let words = [record.id.as_str(), record.node.as_str(), record.text.as_str()];
+        let words = [record.result_id(), record.node.as_str(), record.text.as_str()];
         let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
         self.record(
             record.ended,

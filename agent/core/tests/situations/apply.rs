@@ -331,6 +331,7 @@ fn any_duty() -> impl Strategy<Value = DutyChange> {
                         outcome,
                         text: String::new(),
                         drilled: Vec::new(),
+                        resumed: None,
                     },
                 },
                 3 => DutyChange::Order {

@@ -92,6 +92,7 @@ fn ended(duty: &Duty, outcome: DutyOutcome, at: WallTime) -> DutyChange {
             outcome,
             text: "a test".to_owned(),
             drilled: Vec::new(),
+            resumed: None,
         },
     }
 }

@@ -71,6 +71,7 @@ fn watch(view: &CoordinatorView<'_>, running: &Duty) -> Option<Decision<ClusterA
         outcome: DutyOutcome::Lost,
         text: format!("the job has not reported for {}", Span(view.now.since(*since))),
         drilled: Vec::new(),
+        resumed: None,
     };
     Some(change("duty-lost", DutyChange::End { record }))
 }

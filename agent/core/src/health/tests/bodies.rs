@@ -112,6 +112,7 @@ fn metrics_tell_how_recent_the_last_drills_data_were() {
         outcome: DutyOutcome::Done,
         text: String::new(),
         drilled: vec![drilled("newest", Some(WallTime(4_000))), drilled("older", None)],
+        resumed: None,
     };
     let mut state = state();
     state.duties.last_done.insert(DutyKind::Drill, record);

@@ -103,6 +103,7 @@ impl World {
                     outcome,
                     text: String::new(),
                     drilled: Vec::new(),
+                    resumed: None,
                 },
             },
         };
