@@ -7,8 +7,10 @@ use super::perform::{errand, restore_agent_lines};
 use super::retry_log::warn_if;
 use crate::neighbours::Moment;
 use agent_core::cluster::ClusterState;
-use agent_core::decide::node::{Conf, LOOK_FOR_A_BACKUP, NodeAction, NodeView, decide, decide_at_work};
-use agent_core::ids::{Epoch, NodeId};
+use agent_core::decide::node::{
+    Conf, LOOK_FOR_A_BACKUP, NodeAction, NodeView, Presence, decide, decide_at_work,
+};
+use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::{FenceReceipt, PgObservation, Server, Upstream};
 use agent_fencing::Fenced;
@@ -270,7 +272,8 @@ fn turn(
             .desk()
             .without_stream_since
             .is_some_and(|since| now.since(since) < CONNECTS);
-    if moving || connecting {
+    // A silent standby's WAL sender exits only at its timeout.
+    if (moving && node.desk().memory.presence.silent.is_empty()) || connecting {
         sleep = sleep.min(BUSY);
     }
     if !decision.actions.is_empty() {
@@ -338,6 +341,7 @@ fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Optio
 fn forget_epoch(node: &Node) {
     let mut desk = node.desk();
     desk.memory.absent_since.clear();
+    desk.memory.presence = Presence::default();
     desk.memory.not_streaming_since = None;
     desk.memory.adopting_since = None;
     desk.memory.sync_mark = None;
@@ -349,6 +353,7 @@ fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     let now = node.clock.now();
     let holds = state.holder == Some(node.id());
     let lease = node.lease.status();
+    let reports = node.reports.view();
     let mut desk = node.desk();
     desk.keep_mark_only_for(state.sync_rule());
     if desk.memory.rewound && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
@@ -362,18 +367,8 @@ fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     }
     match &pg.server {
         Server::Primary(primary) if holds => {
-            let streaming = state.members_streaming(&primary.standbys);
-            let streams = |id: NodeId| streaming.contains(&id);
-            let members = state
-                .sync_rule()
-                .map(|rule| rule.members.clone())
-                .unwrap_or_default();
             desk.memory
-                .absent_since
-                .retain(|id, _| members.contains(id) && !streams(*id));
-            for id in members.into_iter().filter(|id| !streams(*id)) {
-                desk.memory.absent_since.entry(id).or_insert(now);
-            }
+                .track_standbys(state, primary, &reports, lease.left(), now);
             let held = (lease.valid() || lease.suspended) && lease.epoch == state.epoch;
             let since = desk.memory.adopting_since.get_or_insert(now);
             let since = *since;

@@ -272,22 +272,15 @@ impl World {
             .holder
             .as_ref()
             .is_some_and(|holder| holder.valid(reading) && holder.epoch() == state.epoch);
+        let deadline = agent.holder.as_ref().and_then(|holder| holder.deadline());
+        let lease_left = deadline
+            .map(|deadline| reading.until_any(deadline))
+            .unwrap_or_default();
         let memory = &mut agent.memory;
         match &pg.server {
             Server::Primary(primary) => {
                 memory.not_streaming_since = None;
-                let streaming = state.members_streaming(&primary.standbys);
-                let streams = |member: agent_core::ids::NodeId| streaming.contains(&member);
-                let members = state
-                    .sync_rule()
-                    .map(|rule| rule.members.clone())
-                    .unwrap_or_default();
-                memory
-                    .absent_since
-                    .retain(|member, _| members.contains(member) && !streams(*member));
-                for member in members.into_iter().filter(|member| !streams(*member)) {
-                    memory.absent_since.entry(member).or_insert(now);
-                }
+                memory.track_standbys(state, primary, &agent.reports, lease_left, now);
                 if state.holder == Some(me) && !valid {
                     memory.adopting_since.get_or_insert(now);
                 } else {

@@ -17,6 +17,7 @@ mod handover;
 mod mangled_reports;
 mod node;
 mod pg_upgrade;
+mod presence;
 mod procedures;
 mod purpose;
 mod restarts;

@@ -348,6 +348,20 @@ fn a_lost_standby_leaves_the_set_when_its_time_is_over_and_not_before() {
 }
 
 #[test]
+fn a_silent_standby_leaves_the_set_although_it_is_connected() {
+    let state = serving(SyncMode::Quorum);
+    let mut view = steady(&state, BOTH, &[(N2, 300), (N3, 200)]);
+    view.memory.presence.silent.insert(N3);
+    view.memory.absent_since.insert(N3, MonoTime(NOW.0 - 1_000));
+    let decision = decide(&view);
+    assert!(
+        matches!(&decision.actions[..],
+            [NodeAction::Propose(Command::SyncBegin { rule, .. })] if rule.members == [N2].into()),
+        "{decision:?}"
+    );
+}
+
+#[test]
 fn without_standbys_quorum_degrades_and_strict_waits() {
     let degrade = |mode| {
         let state = serving(mode);

@@ -2,7 +2,7 @@
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Result, ensure};
-use lab::Lab;
+use lab::{Lab, Mono};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,6 +62,24 @@ async fn strict_mode_lets_commits_wait_for_the_last_standby() -> Result<()> {
     scene.cluster.node_mut(&standby).start().await?;
     scene.cluster.wait_in_sync(1, RECOVERY).await?;
     scene.writer.wait_for_acks(100, RECOVERY).await?;
+    scene.end().await?;
+    Ok(())
+}
+
+/// The connection's own timeout is far longer than the test waits, so only the node's silence can end the wait.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_resume_before_the_connection_of_a_silent_standby_times_out() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let shape = |cluster: lab::ClusterBuilder| {
+        let pair = cluster.data_nodes(2).witnesses(1).timing("default");
+        pair.parameter("pgctl.member_timeout", "600s")
+    };
+    let scene = Scene::start(&lab, "silent", shape).await?;
+    scene.cluster.isolate(&scene.others[0])?;
+    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
+    scene.writer.wait_for_acks(100, RECOVERY).await?;
+    scene.cluster.heal()?;
+    ensure!(scene.cluster.wait_in_sync(1, RECOVERY).await? == scene.first);
     scene.end().await?;
     Ok(())
 }

@@ -11,6 +11,7 @@ mod creation;
 mod effects;
 mod fenced;
 mod paused;
+mod presence;
 mod primary;
 mod reinit;
 mod replay;
@@ -28,6 +29,7 @@ pub use ailing::{AILMENTS, give_way};
 pub use at_work::decide_at_work;
 pub use copying::{LOOK_FOR_A_BACKUP, Rung};
 pub use effects::Effect;
+pub use presence::Presence;
 pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};
 
@@ -117,8 +119,10 @@ pub struct NodeMemory {
     pub rewind_failed: Option<Epoch>,
     /// A point in the WAL written after every walsender was told of this rule.
     pub sync_mark: Option<(SyncRule, Lsn)>,
-    /// Since when each member of the synchronous set has not been streaming.
+    /// When each missing member of the synchronous set last confirmed WAL.
     pub absent_since: BTreeMap<NodeId, MonoTime>,
+    #[serde(default)]
+    pub presence: Presence,
     /// Since when this standby has not been streaming although it should.
     pub not_streaming_since: Option<MonoTime>,
     /// The checkpoint before this switchover was made.

@@ -18,14 +18,19 @@ use std::time::Duration;
 
 /// A standby joins the synchronous set when it is no further behind than this, bytes.
 const JOIN_LAG: u64 = 16 << 20;
+/// Standbys have at least this long to follow a new primary before it commits without them.
+const FOLLOW_MS: u64 = 3_000;
 
 pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     let Some(current) = view.state.sync_rule() else {
         return Decision::rest("no-rule");
     };
     let connected = connections(view, primary);
-    let (wanted, wake_at) = wanted(view, primary, &connected, current);
-    let cannot_complete = connected
+    // A silent node's WAL sender still counts below, where every sender must confirm the mark.
+    let mut responding = connected.clone();
+    responding.retain(|replica, _| !view.memory.presence.silent.contains(&replica.node));
+    let (wanted, wake_at) = wanted(view, primary, &responding, current);
+    let cannot_complete = responding
         .keys()
         .filter(|replica| current.lists(**replica))
         .count()
@@ -145,6 +150,13 @@ fn wanted(
     let enough = listed.len() >= k as usize;
     let patience = Duration::from_millis(if enough {
         settings.sync_remove_after_ms
+    } else if view
+        .state
+        .promotion
+        .as_ref()
+        .is_none_or(|it| it.epoch != view.state.epoch)
+    {
+        settings.sync_degrade_after_ms.max(FOLLOW_MS)
     } else {
         settings.sync_degrade_after_ms
     });
