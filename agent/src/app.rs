@@ -25,13 +25,12 @@ use agent_api::control::ControlService;
 use agent_api::http::HttpServer;
 use agent_api::{Authorised, Late, Visits, listen, take_over};
 use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveService, Sight};
-use agent_consensus::{ConsensusRoom, InitialMember, RaftTiming, StartConfig, peer_server};
+use agent_consensus::{ConsensusRoom, InitialMember, StartConfig, peer_server};
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::Effect;
 use agent_core::health::HealthSnapshot;
 use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
-use agent_core::timing::TimingProfile;
 use agent_fencing::kernel_lease::KernelLease;
 use agent_fencing::stonith::Stonith;
 use agent_fencing::{Fencer, Hold};
@@ -391,7 +390,6 @@ impl Agent<'_> {
             peer: member.peer.to_string(),
             witness: member.witness,
         });
-        let wan = config.bootstrap.timing.renew_ms >= TimingProfile::Wan.timing().renew_ms;
         StartConfig {
             state_dir: config.node.state_dir.clone(),
             cluster_name: config.cluster.name.clone(),
@@ -402,7 +400,7 @@ impl Agent<'_> {
             awaits_data: config.cluster.awaits_data,
             join_only: config.cluster.join_only,
             follows: config.cluster.follows.clone(),
-            timing: if wan { RaftTiming::WAN } else { RaftTiming::LAN },
+            timing: None,
             // Not the count of starts, which begins anew in an empty state directory: two agents of one name would pass
             // for one.
             start_id: rand::random(),

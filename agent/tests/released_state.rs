@@ -46,7 +46,7 @@ fn take_over(fixture: &str) {
         awaits_data: false,
         join_only: false,
         follows: None,
-        timing: RaftTiming::LAN,
+        timing: Some(RaftTiming::LAN),
         start_id: 1,
         connector: Default::default(),
     };

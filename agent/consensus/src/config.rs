@@ -2,6 +2,7 @@
 
 use agent_core::cluster::{Member, OtherSite, Settings};
 use agent_core::ids::NodeId;
+use agent_core::timing::Timing;
 use agent_ports::links::Connector;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -28,7 +29,8 @@ pub struct StartConfig {
     pub join_only: bool,
     /// It follows that one from its beginning.
     pub follows: Option<OtherSite>,
-    pub timing: RaftTiming,
+    /// Replaces the Raft timing that the cluster's lease timing implies. For tests.
+    pub timing: Option<RaftTiming>,
     /// A number that no other start of this or any other agent has, whatever became of its state: drawn at random.
     pub start_id: u64,
     /// How the other agents are reached.
@@ -69,6 +71,16 @@ impl RaftTiming {
         election_min: Duration::from_millis(1_500),
         election_max: Duration::from_millis(3_000),
     };
+
+    /// The Raft timing that suits a lease timing.
+    #[must_use]
+    pub fn for_lease(lease: &Timing) -> RaftTiming {
+        if lease.is_wan() {
+            RaftTiming::WAN
+        } else {
+            RaftTiming::LAN
+        }
+    }
 
     /// These times as one node of a group uses them: each has a part of the time between `election_min` and `election_max` for
     /// itself, so that two nodes do not stand at the same moment and split the votes, which would cost one more such time. Nodes

@@ -278,7 +278,7 @@ mod tests {
             awaits_data: false,
             join_only: false,
             follows: None,
-            timing: RaftTiming::LAN,
+            timing: Some(RaftTiming::LAN),
             start_id: start_id(name),
             connector: Default::default(),
         }

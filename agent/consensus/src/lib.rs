@@ -28,6 +28,7 @@ mod join;
 mod membership;
 mod network;
 mod node;
+mod raft_timing;
 mod rpc;
 mod server;
 mod startup;

@@ -2,13 +2,14 @@
 
 use super::bootstrap;
 use super::channels::PeerChannels;
-use super::config::{InitialMember, StartConfig};
+use super::config::{InitialMember, RaftTiming, StartConfig};
 use super::handle::ConsensusHandle;
 use super::identity::{self, Identity, IdentityCard, IdentityError};
 use super::join;
 use super::membership;
 use super::network::Network;
 use super::node::Node;
+use super::raft_timing;
 use super::rpc::RaftRpc;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{Directory, LogStore, OpenError, SNAPSHOT_FILE, StateDir};
@@ -156,7 +157,11 @@ impl ConsensusRoom {
         let _reporter = AbortOnDrop(reporter.abort_handle());
 
         let identity = join::obtain_identity(&self.room).await?;
-        let timing = self.room.config.timing.of_node(identity.node_id);
+        let lease = raft_timing::stored_lease(&self.view, &self.store.content());
+        let implied = RaftTiming::for_lease(&lease.unwrap_or(self.room.config.settings.timing));
+        let timing = self.room.config.timing.unwrap_or(implied);
+        tracing::info!(heartbeat = ?timing.heartbeat, "starting Raft");
+        let timing = timing.of_node(identity.node_id);
         let raft_config = Arc::new(timing.raft_config(&self.room.config.cluster_name)?);
         // The first write of all is the founding membership, so an empty log says that there is a cluster to be made.
         let to_be_founded =
@@ -198,6 +203,7 @@ impl ConsensusRoom {
             initialize(&node, &identity).await?;
         }
         let (health, watch) = watch::channel(RaftHealth::Running);
+        tokio::spawn(raft_timing::warn_if_outdated(node.view.watch(), implied));
         tokio::spawn(membership::keep_in_step(Arc::clone(&node)));
         tokio::spawn(supervisor::supervise(Arc::clone(&node), health));
         Ok(ConsensusHandle::new(node, jobs, watch))

@@ -29,6 +29,8 @@ const WATCHDOG_PATIENCE_MS: u64 = 200;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TimingProfile {
+    /// Dedicated hosts that never pause: a dead node is replaced in under a second.
+    LanFastest,
     /// One rack, quiet hosts: a dead node is replaced in well under two seconds.
     LanFast,
     /// One region.
@@ -39,12 +41,18 @@ pub enum TimingProfile {
 
 impl TimingProfile {
     /// Every profile, fastest first.
-    pub const ALL: [TimingProfile; 3] = [TimingProfile::LanFast, TimingProfile::Default, TimingProfile::Wan];
+    pub const ALL: [TimingProfile; 4] = [
+        TimingProfile::LanFastest,
+        TimingProfile::LanFast,
+        TimingProfile::Default,
+        TimingProfile::Wan,
+    ];
 
     /// The profile's name in settings and on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
+            TimingProfile::LanFastest => "lan-fastest",
             TimingProfile::LanFast => "lan-fast",
             TimingProfile::Default => "default",
             TimingProfile::Wan => "wan",
@@ -62,6 +70,7 @@ impl TimingProfile {
     #[must_use]
     pub fn timing(self) -> Timing {
         let (renew_ms, lease_ms, fence_ms, promise_ms) = match self {
+            TimingProfile::LanFastest => (100, 500, 100, 610),
             TimingProfile::LanFast => (200, 800, 150, 1_000),
             TimingProfile::Default => (500, 2_000, 250, 2_300),
             TimingProfile::Wan => (2_000, 8_000, 500, 9_000),
@@ -110,6 +119,12 @@ impl Timing {
     #[must_use]
     pub fn promise(&self) -> Duration {
         Duration::from_millis(self.promise_ms)
+    }
+
+    /// Whether these terms are meant for distant nodes, which also need longer Raft timeouts.
+    #[must_use]
+    pub fn is_wan(&self) -> bool {
+        self.renew_ms >= TimingProfile::Wan.timing().renew_ms
     }
 
     /// Works out every condition on the terms. They are safe and live if all hold.

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 const RELEASED: &str = include_str!("released/0b0d566.txt");
 
 /// Variants that only a feature level above 0 allows to be written, and where that is seen to.
-const LATER_VARIANTS: [&str; 15] = [
+const LATER_VARIANTS: [&str; 16] = [
     // The command that raises it, proposed when every agent has said that it understands it.
     "Command::RaiseLevel",
     // From level 2 on: the services of upgrades ask for it.
@@ -35,6 +35,8 @@ const LATER_VARIANTS: [&str; 15] = [
     "Command::CancelSwitchover",
     "Command::Procedure",
     "Command::Inherit",
+    // Never stored or sent: the settings hold a profile's numbers.
+    "TimingProfile::LanFastest",
 ];
 
 /// Fields that are written at level 0 as well. They stand in reports alone, of which older agents ignore what they do not know, and

@@ -490,7 +490,7 @@ fn bootstrap(reader: &mut Reader) -> Settings {
         reader.problem(
             "bootstrap.timing",
             format!(
-                "{}: {}; choose a profile (lan-fast, default, wan) or raise promise_ms",
+                "{}: {}; choose a profile (lan-fastest, lan-fast, default, wan) or raise promise_ms",
                 broken.rule, broken.arithmetic
             ),
         );

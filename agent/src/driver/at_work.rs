@@ -11,8 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// How long the loop rests after something was done, and after something failed.
-const DONE: Duration = Duration::from_millis(10);
+/// The pause after starting a background task, which the loop requests again until it has completed.
+const STARTED: Duration = Duration::from_millis(10);
+/// The pause after a completed action. It only limits the rate of an action that has no effect.
+const DONE: Duration = Duration::from_millis(1);
+/// The pause after a failure.
 const FAILED: Duration = Duration::from_millis(250);
 
 /// One thing at a time is done to a server; its end waits for nothing.
@@ -83,6 +86,7 @@ async fn carry_out(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) -> D
     let Ok(server) = server_of(&node) else {
         return FAILED;
     };
+    let in_background = actions.iter().all(|action| name(action).is_empty());
     for action in actions {
         if let Err(error) = perform(&node, server, action).await {
             if !matches!(error, PerformError::Reinit(ReinitError::StillBlocked(_))) {
@@ -96,7 +100,7 @@ async fn carry_out(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) -> D
             desk.trouble = None;
         }
     }
-    DONE
+    if in_background { STARTED } else { DONE }
 }
 
 /// Ends the server although something is at work on it.

@@ -79,7 +79,7 @@ impl Home {
             awaits_data: false,
             join_only: false,
             follows: None,
-            timing: RaftTiming::LAN,
+            timing: Some(RaftTiming::LAN),
             start_id: START_ID.fetch_add(1, Ordering::Relaxed),
             connector: Default::default(),
         }

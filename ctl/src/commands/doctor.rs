@@ -208,6 +208,7 @@ mod tests {
     #[test]
     fn the_advice_leaves_a_margin_and_needs_evidence() {
         for (ms, advice) in [
+            (158, "\"lan-fastest\""),
             (233, "\"lan-fast\""),
             (234, "\"default\""),
             (584, "\"wan\""),

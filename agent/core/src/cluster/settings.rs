@@ -163,7 +163,7 @@ impl Default for Settings {
             sync_standbys: AUTO,
             max_lag_bytes: 1 << 20,
             sync_remove_after_ms: 1_000,
-            sync_degrade_after_ms: 3_000,
+            sync_degrade_after_ms: 1_500,
             slot_budget_bytes: 16 << 30,
             failover_pause_ms: 30_000,
             switchover_deadline_ms: 30_000,
@@ -205,7 +205,7 @@ impl Default for Settings {
 pub enum SettingsError {
     /// The lease would not be safe, or would not live.
     #[error(
-        "invalid lease timing: {rule} ({arithmetic}); choose a profile (lan-fast, default, wan) or \
+        "invalid lease timing: {rule} ({arithmetic}); choose a profile (lan-fastest, lan-fast, default, wan) or \
          increase \"promise_ms\""
     )]
     Timing { rule: String, arithmetic: String },

@@ -55,8 +55,9 @@ macro_rules! number {
 pub const SETTING_KEYS: &[SettingKey] = &[
     SettingKey {
         name: "timing",
-        allowed: "lan-fast, default or wan",
-        doc: "Lease timing profile. The five `timing.` settings set its parameters individually.",
+        allowed: "lan-fastest, lan-fast, default or wan",
+        doc: "Lease timing profile. The five `timing.` settings set its parameters individually. \
+              After a change to or from `wan`, Raft's timeouts follow when each agent restarts.",
         get: |settings| {
             let profile = TimingProfile::ALL
                 .into_iter()
@@ -171,7 +172,7 @@ pub const SETTING_KEYS: &[SettingKey] = &[
         "sync_degrade_after_ms",
         "a duration (default unit: ms), 100ms to 10min",
         "In `quorum` mode, how long commits wait for a missing standby before the cluster records \
-         degraded replication and resumes writes.",
+         degraded replication and resumes writes. A new primary waits at least 3 s.",
         sync_degrade_after_ms
     ),
     number!(

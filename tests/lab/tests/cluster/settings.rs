@@ -131,3 +131,31 @@ fn bound(settings: &serde_json::Value) -> Result<u64> {
     let bound = bound.and_then(|one| one["value"].as_str()?.parse().ok());
     bound.with_context(|| format!("max_lag_bytes in {settings}"))
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn raft_takes_its_timeouts_from_the_cluster_settings() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut scene = Scene::start(&lab, "raft", |cluster| cluster.timing("default")).await?;
+    scene.cluster.pgctl_ok(&["config", "set", "timing=wan"]).await?;
+    let node = scene.cluster.node_mut(&scene.others[0]);
+    let log = node.log_path();
+    wait_until("the agent asks for a restart", DEADLINE, || async {
+        ensure!(std::fs::read_to_string(&log)?.contains("restart this agent to apply"));
+        Ok(())
+    })
+    .await?;
+    node.power_off()?;
+    node.start().await?;
+    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    let log = std::fs::read_to_string(&log)?;
+    let starts: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains("starting Raft"))
+        .collect();
+    ensure!(
+        matches!(starts[..], [first, second] if first.contains("200ms") && second.contains("500ms")),
+        "{starts:?}"
+    );
+    scene.end().await?;
+    Ok(())
+}
