@@ -17,4 +17,4 @@ pub use disk::{Disks, remove_set_aside};
 pub use fault::{Family, Fault, choose};
 pub use machine::Machine;
 pub use make::{Made, Nemesis, panics};
-pub use schedule::{Planned, Rest, Step, Whom, schedule};
+pub use schedule::{Planned, Rest, Step, Whom, around_deadlines, schedule};

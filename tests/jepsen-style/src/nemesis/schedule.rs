@@ -2,7 +2,11 @@
 
 use super::fault::Fault;
 use crate::rng::Rng;
+use agent_core::timing::Timing;
 use std::time::Duration;
+
+/// The default of `fencing.suspend_s`.
+const SUSPENSION_MS: u64 = 10_000;
 
 /// Whom a fault is for. Who that is, is known when it comes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,6 +84,20 @@ pub fn schedule(mut rng: Rng, faults: Vec<Fault>) -> impl Iterator<Item = Step> 
             rest,
         })
     })
+}
+
+/// Makes a step end near one of the deadlines: the kernel lease, the lease, the promise, or the end of a suspension.
+pub fn around_deadlines(step: Step, timing: &Timing) -> Step {
+    let mut rng = Rng::new(step.faults.first().map_or(0, |planned| planned.pick));
+    let lease = timing.lease_ms;
+    let deadlines = [lease * 5 / 6, lease, timing.promise_ms, lease + SUSPENSION_MS];
+    let deadline = deadlines[rng.below(deadlines.len() as u64) as usize];
+    // The deadlines count from the last renewal before the fault.
+    let hold = rng.between(deadline - timing.renew_ms - 50, deadline + 50);
+    Step {
+        hold: Duration::from_millis(hold),
+        ..step
+    }
 }
 
 fn planned(fault: Fault, rng: &mut Rng) -> Planned {

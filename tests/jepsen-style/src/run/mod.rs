@@ -15,10 +15,13 @@ pub use summary::Summary;
 
 use crate::checker::{Nanos, Outcome, operator};
 use crate::environment::{self, Announced, Environment, Inspection};
-use crate::nemesis::{Clocks, Disks, Fault, Machine, Made, Nemesis, Rest, Step, overload, panics, schedule};
+use crate::nemesis::{
+    Clocks, Disks, Fault, Machine, Made, Nemesis, Rest, Step, around_deadlines, overload, panics, schedule,
+};
 use crate::operator::Operator;
 use crate::rng::Rng;
 use crate::workload::{Kind, Last, Live, Route, prepare, read_last};
+use agent_core::timing::TimingProfile;
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Backend, Cluster, DEADLINE, Haproxy, Lab, Mono, wait_until};
 use std::path::Path;
@@ -116,7 +119,12 @@ pub async fn run(options: &Options) -> Result<Summary> {
         };
         (vec![made], Some(seen))
     } else {
-        let steps = schedule(schedule_rng, faults);
+        let mut profiles = TimingProfile::ALL.into_iter();
+        let aimed = profiles.find(|profile| options.around_deadlines && profile.name() == options.profile);
+        let steps = schedule(schedule_rng, faults).map(move |step| match aimed {
+            Some(profile) => around_deadlines(step, &profile.timing()),
+            None => step,
+        });
         (
             torment(
                 options,
@@ -239,6 +247,14 @@ async fn set_up(
         builder = environment::configure(&lab, builder)?;
     }
     let mut cluster = builder.build()?;
+    if let Some(dir) = &options.older_agents {
+        let dir = dir
+            .canonicalize()
+            .with_context(|| format!("could not find {}", dir.display()))?;
+        for name in cluster.names().iter().step_by(2) {
+            cluster.node_mut(name).programs = Some(dir.clone());
+        }
+    }
     let announced = with_operator
         .then(|| environment::announce(&mut cluster))
         .transpose()?;

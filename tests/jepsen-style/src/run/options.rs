@@ -53,12 +53,18 @@ pub struct Options {
     /// PostgreSQL major version, one of those in PGCTL_TEST_PG_BINDIRS; the newest by default
     #[arg(long, value_name = "VERSION")]
     pub postgres: Option<u32>,
-    /// The lease's terms: lan-fast, default or wan
-    #[arg(long, default_value = "default", value_parser = ["lan-fast", "default", "wan"])]
+    /// The lease's terms: lan-fastest, lan-fast, default or wan
+    #[arg(long, default_value = "default", value_parser = ["lan-fastest", "lan-fast", "default", "wan"])]
     pub profile: String,
     /// What commits wait for: quorum, strict or async
     #[arg(long, default_value = "quorum", value_parser = ["quorum", "strict", "async"])]
     pub mode: String,
+    /// End each fault close to a deadline of the lease
+    #[arg(long)]
+    pub around_deadlines: bool,
+    /// Run every second node with the programs in this directory; scripts/released builds them
+    #[arg(long, value_name = "DIR")]
+    pub older_agents: Option<PathBuf>,
     /// Within how many seconds writes must be acknowledged again once faults are undone
     #[arg(long, default_value_t = 60)]
     pub budget: u64,
@@ -176,6 +182,10 @@ impl Options {
             (self.pace != DEFAULT_PACE_MS).then(|| format!("--pace {}", self.pace)),
             self.postgres.map(|version| format!("--postgres {version}")),
             self.sabotage.as_ref().map(|rules| format!("--sabotage {rules}")),
+            self.around_deadlines.then(|| "--around-deadlines".to_owned()),
+            self.older_agents
+                .as_ref()
+                .map(|dir| format!("--older-agents {}", dir.display())),
             self.local_commits.then(|| "--local-commits".to_owned()),
         ];
         let arguments: Vec<String> = arguments.into_iter().flatten().collect();
