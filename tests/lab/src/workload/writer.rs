@@ -43,6 +43,8 @@ pub struct WriterOptions {
     pub statement: Duration,
     /// The number of the first client: rows of writers with disjoint numbers can be told apart in one table.
     pub first_client: u32,
+    /// Whether a client stays connected to a read-only server until it is promoted.
+    pub awaits_promotion: bool,
 }
 
 impl Default for WriterOptions {
@@ -53,6 +55,7 @@ impl Default for WriterOptions {
             connect: Duration::from_secs(2),
             statement: Duration::from_secs(1),
             first_client: 1,
+            awaits_promotion: false,
         }
     }
 }
@@ -286,6 +289,13 @@ impl LoneClient {
 
     async fn connect(&self) -> Result<Session> {
         let client = Connection::open(&self.target, "lab", self.options.connect).await?;
+        while self.options.awaits_promotion && !*self.stopped.borrow() {
+            let mode = timeout(self.options.connect, client.query("SHOW transaction_read_only")).await;
+            if mode.context("the query timed out")?? == [[Some("off".to_owned())]] {
+                break;
+            }
+            sleep(RETRY.0).await;
+        }
         let identified = timeout(self.options.connect, about(&client)).await;
         let (server, timeline) = identified.context("the first query timed out")??;
         Ok(Session {

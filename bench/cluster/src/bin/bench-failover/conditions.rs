@@ -27,6 +27,8 @@ pub struct Conditions {
     pub runs: u32,
     /// Rounds of each scenario in each run.
     pub rounds: u32,
+    /// Patroni's rounds, if they differ.
+    pub patroni_rounds: Option<u32>,
     /// What pgbench aimed at beside the measured clients; null if it did not run.
     pub pgbench_per_second: Option<u32>,
 }
@@ -56,6 +58,7 @@ impl Conditions {
             etcd: patroni.and_then(|_| version(Path::new("/usr/bin/etcd"))),
             runs,
             rounds: 1,
+            patroni_rounds: None,
             pgbench_per_second: None,
         }
     }

@@ -6,7 +6,9 @@
     reason = "the table on standard output is what this program is for"
 )]
 
+mod bare;
 mod busy;
+mod clients;
 mod conditions;
 mod footprint;
 mod health_load;
@@ -18,7 +20,7 @@ mod sample;
 mod scenarios;
 mod system;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -26,25 +28,31 @@ use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use lab::{Lab, binaries};
 
+use crate::bare::Bare;
 use crate::ours::Ours;
 use crate::patroni::Patroni;
 use crate::pgbench::Pgbench;
 use crate::sample::Samples;
-use crate::scenarios::Plan;
-use crate::system::System;
+use crate::scenarios::{Plan, Scenario};
+use crate::system::{Setup, System};
 
 /// Compares failover and switchover with Patroni.
 #[derive(Parser)]
 struct Args {
     /// How many times everything is run; the report gives medians.
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 1)]
     runs: u32,
     /// Which systems take part, in this order in each run.
-    #[arg(long, value_delimiter = ',', value_enum, default_values_t = Contestant::value_variants().to_vec())]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_enum,
+        default_value = "pgctl,pgctl-fastest,bare,patroni"
+    )]
     systems: Vec<Contestant>,
     /// Which scenarios are run.
-    #[arg(long, value_delimiter = ',', value_enum, default_values_t = scenarios::Scenario::value_variants().to_vec())]
-    scenarios: Vec<scenarios::Scenario>,
+    #[arg(long, value_delimiter = ',', value_enum, default_values_t = Scenario::value_variants().to_vec())]
+    scenarios: Vec<Scenario>,
     /// The folder of Patroni's programs (scripts/patroni-venv makes it).
     #[arg(long, default_value = "target/patroni/bin")]
     patroni: PathBuf,
@@ -55,11 +63,14 @@ struct Args {
     #[arg(long, default_value_t = 60)]
     frozen_for: u64,
     /// How long a whole cluster is left alone before each fault, in seconds.
-    #[arg(long, default_value_t = 35)]
+    #[arg(long, default_value_t = 2)]
     settle: u64,
-    /// How often each scenario is run in each cluster, one after the other.
-    #[arg(long, default_value_t = 1)]
+    /// How often each switchover, kill and power loss is repeated in each cluster.
+    #[arg(long, default_value_t = 30)]
     rounds: u32,
+    /// The same for Patroni, whose failovers take most of the time (default: --rounds).
+    #[arg(long)]
+    patroni_rounds: Option<u32>,
     /// Runs pgbench beside the measured clients, at this many transactions per second.
     #[arg(long)]
     pgbench: Option<u32>,
@@ -77,7 +88,11 @@ enum Contestant {
     Patroni,
     /// pgctl without a secret: neither TLS nor proofs among agents and servers.
     PgctlOpen,
-    /// pgctl with its fastest profile, `lan-fast`.
+    /// PostgreSQL alone, with a scripted change of primary.
+    Bare,
+    /// pgctl with the profile `lan-fastest`.
+    PgctlFastest,
+    /// pgctl with the profile `lan-fast`.
     PgctlFast,
     /// pgctl with the profile for distant nodes, `wan`.
     PgctlWan,
@@ -118,65 +133,25 @@ async fn compare(args: &Args) -> Result<()> {
     } else {
         None
     };
-    let plan = Plan {
-        scenarios: args.scenarios.clone(),
-        frozen_for: Duration::from_secs(args.frozen_for),
-        settle: Duration::from_secs(args.settle),
-        rounds: args.rounds,
-        pgbench: args.pgbench.map(|rate| Pgbench::beside(&postgres, rate)),
-        postgres: postgres.clone(),
-    };
-    let wal_level = if args.scenarios.contains(&scenarios::Scenario::Busy) {
-        "logical"
-    } else {
-        "replica"
-    };
     let mut conditions = conditions::Conditions::here(&postgres, patroni.as_deref(), args.runs);
     conditions.rounds = args.rounds;
+    conditions.patroni_rounds = args.patroni_rounds;
     conditions.pgbench_per_second = args.pgbench;
     let mut samples = Samples::default();
     for run in 1..=args.runs {
         for contestant in &args.systems {
             eprintln!("== run {run} of {}: {}", args.runs, contestant.label());
-            let lab = Lab::new()?;
-            match contestant {
-                Contestant::Pgctl | Contestant::PgctlOpen | Contestant::PgctlFast | Contestant::PgctlWan => {
-                    let timing = match contestant {
-                        Contestant::PgctlFast => "lan-fast",
-                        Contestant::PgctlWan => "wan",
-                        _ => "default",
-                    };
-                    one(
-                        Ours::new(
-                            &lab,
-                            &postgres,
-                            timing,
-                            wal_level,
-                            *contestant != Contestant::PgctlOpen,
-                        )?,
-                        *contestant,
-                        &plan,
-                        &mut samples,
-                    )
-                    .await;
-                }
-                Contestant::Patroni | Contestant::PatroniTight => {
-                    let programs = patroni
-                        .as_deref()
-                        .context("Patroni's programs were looked for above")?;
-                    let timing = if *contestant == Contestant::Patroni {
-                        patroni::Timing::Default
+            for data_nodes in [3, 2] {
+                let setup = Setup {
+                    postgres: postgres.clone(),
+                    wal_level: if args.scenarios.contains(&Scenario::Busy) {
+                        "logical"
                     } else {
-                        patroni::Timing::Tightest
-                    };
-                    one(
-                        Patroni::new(&lab, &postgres, programs, timing, wal_level)?,
-                        *contestant,
-                        &plan,
-                        &mut samples,
-                    )
-                    .await;
-                }
+                        "replica"
+                    },
+                    data_nodes,
+                };
+                measure(*contestant, args, &setup, patroni.as_deref(), &mut samples).await?;
             }
             // After each, so that a long comparison that is interrupted has still measured something.
             report::write(&args.out, &conditions, &samples)?;
@@ -184,6 +159,63 @@ async fn compare(args: &Args) -> Result<()> {
     }
     report::print(&samples);
     println!("\nThe figures are in {}.", args.out.display());
+    Ok(())
+}
+
+/// Runs the scenarios that apply to this system with this number of data nodes.
+async fn measure(
+    contestant: Contestant,
+    args: &Args,
+    setup: &Setup,
+    patroni: Option<&Path>,
+    samples: &mut Samples,
+) -> Result<()> {
+    let mut scenarios = args.scenarios.clone();
+    scenarios.retain(|scenario| (*scenario == Scenario::SilentStandby) == (setup.data_nodes == 2));
+    if contestant == Contestant::Bare {
+        scenarios.retain(|scenario| matches!(scenario, Scenario::Switchover | Scenario::PostmasterKill));
+    }
+    if scenarios.is_empty() {
+        return Ok(());
+    }
+    let lab = Lab::with_hosts()?;
+    let rounds = args.patroni_rounds.filter(|_| contestant.is_patroni());
+    let plan = Plan {
+        lab: lab.clone(),
+        scenarios,
+        frozen_for: Duration::from_secs(args.frozen_for),
+        settle: Duration::from_secs(args.settle),
+        rounds: rounds.unwrap_or(args.rounds),
+        pgbench: args.pgbench.map(|rate| Pgbench::beside(&setup.postgres, rate)),
+        postgres: setup.postgres.clone(),
+    };
+    let profile = match contestant {
+        Contestant::Pgctl | Contestant::PgctlOpen => "default",
+        Contestant::PgctlFastest => "lan-fastest",
+        Contestant::PgctlFast => "lan-fast",
+        Contestant::PgctlWan => "wan",
+        Contestant::Bare => {
+            one(Bare::new(&lab, setup)?, contestant, &plan, samples).await;
+            return Ok(());
+        }
+        Contestant::Patroni | Contestant::PatroniTight => {
+            let programs = patroni.context("Patroni is not installed")?;
+            let timing = match contestant {
+                Contestant::Patroni => patroni::Timing::Default,
+                _ => patroni::Timing::Tightest,
+            };
+            one(
+                Patroni::new(&lab, setup, programs, timing)?,
+                contestant,
+                &plan,
+                samples,
+            )
+            .await;
+            return Ok(());
+        }
+    };
+    let ours = Ours::new(&lab, setup, profile, contestant != Contestant::PgctlOpen)?;
+    one(ours, contestant, &plan, samples).await;
     Ok(())
 }
 
@@ -202,6 +234,8 @@ impl Contestant {
             Contestant::Pgctl => "pgctl",
             Contestant::Patroni => "Patroni",
             Contestant::PgctlOpen => "pgctl without a secret",
+            Contestant::Bare => "bare PostgreSQL",
+            Contestant::PgctlFastest => "pgctl lan-fastest",
             Contestant::PgctlFast => "pgctl lan-fast",
             Contestant::PgctlWan => "pgctl wan",
             Contestant::PatroniTight => "Patroni 20/1/3",

@@ -1,13 +1,12 @@
 //! pgctl.
 
 use std::net::SocketAddr;
-use std::path::Path;
 
 use anyhow::{Context, Result};
-use lab::{Cluster, Lab, Mono, Node};
+use lab::{Cluster, DEADLINE, Host, Lab, Mono, Node};
 use nix::sys::signal::Signal;
 
-use crate::system::{System, servers_in_sync};
+use crate::system::{Setup, System, servers_in_sync};
 
 /// Three agents, nothing else.
 pub struct Ours {
@@ -19,11 +18,13 @@ impl Ours {
     ///
     /// # Errors
     /// The lab cannot make it.
-    pub fn new(lab: &Lab, postgres: &Path, timing: &str, wal_level: &str, with_secret: bool) -> Result<Ours> {
+    pub fn new(lab: &Lab, setup: &Setup, timing: &str, with_secret: bool) -> Result<Ours> {
         let builder = Cluster::builder(lab, "bench")
-            .postgres(postgres)
+            .data_nodes(setup.data_nodes)
+            .witnesses(3 - setup.data_nodes)
+            .postgres(&setup.postgres)
             .timing(timing)
-            .parameter("wal_level", wal_level);
+            .parameter("wal_level", setup.wal_level);
         let builder = match with_secret {
             true => builder.closed(),
             false => builder.without_secret("the benchmark measures the cost of authentication"),
@@ -44,8 +45,18 @@ impl Ours {
 }
 
 impl System for Ours {
+    fn host(&self, node: usize) -> &Host {
+        self.node(node).host()
+    }
+
     async fn start(&mut self) -> Result<()> {
-        self.cluster.start().await
+        self.cluster.start().await?;
+        self.cluster.wait_for_primary(DEADLINE).await?;
+        // Failovers in quick succession would otherwise measure the protection against flapping.
+        self.cluster
+            .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
+            .await
+            .map(drop)
     }
 
     async fn in_sync(&self) -> Result<usize> {
@@ -76,7 +87,7 @@ impl System for Ours {
         self.node_mut(node).start().await
     }
 
-    fn kill_postmaster(&self, node: usize) -> Result<Mono> {
+    async fn kill_postmaster(&mut self, node: usize) -> Result<Mono> {
         self.node(node).signal_postmaster(Signal::SIGKILL)
     }
 
@@ -84,7 +95,7 @@ impl System for Ours {
         self.node(node).signal_agent(signal)
     }
 
-    async fn switchover(&self, _away_from: usize) -> Result<()> {
+    async fn switchover(&mut self, _away_from: usize) -> Result<()> {
         self.cluster
             .pgctl_ok(&["switchover", "--yes"])
             .await

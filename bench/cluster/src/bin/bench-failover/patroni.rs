@@ -1,7 +1,7 @@
 //! Patroni with etcd, set up as its own documentation does.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use lab::{DEADLINE, Host, Lab, Mono, Program, http, processes, wait_until};
 use nix::sys::signal::Signal;
 
-use crate::system::{System, servers_in_sync};
+use crate::system::{Setup, System, servers_in_sync};
 
 /// How fast it is told to be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,6 +24,7 @@ pub enum Timing {
 pub struct Patroni {
     lab: Lab,
     programs: PathBuf,
+    timing: Timing,
     etcd: Host,
     etcd_address: SocketAddr,
     etcd_peer: SocketAddr,
@@ -44,29 +45,23 @@ impl Patroni {
     /// A cluster that is still off.
     ///
     /// # Errors
-    /// No free ports, or the folders cannot be made.
-    pub fn new(
-        lab: &Lab,
-        postgres: &Path,
-        programs: &Path,
-        timing: Timing,
-        wal_level: &str,
-    ) -> Result<Patroni> {
-        let port = || Ok::<_, anyhow::Error>(SocketAddr::from((Ipv4Addr::LOCALHOST, lab.port_for(0)?)));
-        let etcd_address = port()?;
+    /// The directories cannot be made.
+    pub fn new(lab: &Lab, setup: &Setup, programs: &Path, timing: Timing) -> Result<Patroni> {
+        let etcd = lab.host("etcd")?;
+        let (etcd_address, etcd_peer) = ((etcd.ip(), 2379).into(), (etcd.ip(), 2380).into());
         let mut nodes = Vec::new();
-        for i in 1..=3 {
+        for i in 1..=setup.data_nodes {
             let host = lab.host(&format!("p{i}"))?;
-            let (pg, rest) = (port()?, port()?);
+            let (pg, rest) = ((host.ip(), 5432).into(), (host.ip(), 8008).into());
             let config = host.dir().join("patroni.yml");
             let text = yaml(
                 &format!("p{i}"),
                 host.dir(),
-                postgres,
+                &setup.postgres,
                 pg,
                 rest,
                 etcd_address,
-                (timing, wal_level),
+                (timing, setup.wal_level),
             );
             fs::write(&config, text).with_context(|| format!("cannot write {}", config.display()))?;
             nodes.push(PatroniNode {
@@ -77,10 +72,10 @@ impl Patroni {
                 agent: None,
             });
         }
-        let (etcd, etcd_peer) = (lab.host("etcd")?, port()?);
         Ok(Patroni {
             lab: lab.clone(),
             programs: programs.to_owned(),
+            timing,
             etcd,
             etcd_address,
             etcd_peer,
@@ -151,6 +146,14 @@ impl Patroni {
 }
 
 impl System for Patroni {
+    fn host(&self, node: usize) -> &Host {
+        &self.nodes[node].host
+    }
+
+    fn period(&self) -> Duration {
+        Duration::from_secs(if self.timing == Timing::Default { 10 } else { 1 })
+    }
+
     async fn start(&mut self) -> Result<()> {
         self.start_etcd().await?;
         for node in 0..self.nodes.len() {
@@ -186,7 +189,7 @@ impl System for Patroni {
         self.start_agent(node)
     }
 
-    fn kill_postmaster(&self, node: usize) -> Result<Mono> {
+    async fn kill_postmaster(&mut self, node: usize) -> Result<Mono> {
         let host = &self.nodes[node].host;
         let pid = host
             .postmaster_pid(&host.dir().join("data"))
@@ -202,7 +205,7 @@ impl System for Patroni {
         Ok(at)
     }
 
-    async fn switchover(&self, node: usize) -> Result<()> {
+    async fn switchover(&mut self, node: usize) -> Result<()> {
         let leader = format!("p{}", node + 1);
         let mut command = tokio::process::Command::new(self.programs.join("patronictl"));
         command.arg("-c").arg(&self.nodes[node].config).args([
@@ -252,7 +255,7 @@ impl System for Patroni {
     }
 }
 
-fn tail(log: &Path) -> String {
+pub fn tail(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(20)..].join("\n")

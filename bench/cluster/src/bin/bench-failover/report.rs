@@ -10,8 +10,10 @@ use crate::conditions::Conditions;
 use crate::sample::{Samples, Summary};
 
 /// Ours and what it is compared with.
-const PAIRS: [(&str, &str); 3] = [
+const PAIRS: [(&str, &str); 5] = [
     ("pgctl", "Patroni"),
+    ("pgctl", "bare PostgreSQL"),
+    ("pgctl lan-fastest", "Patroni"),
     ("pgctl lan-fast", "Patroni 20/1/3"),
     ("pgctl wan", "Patroni"),
 ];
@@ -54,10 +56,16 @@ pub fn print(samples: &Samples) {
     let summaries = samples.summaries();
     let took_part = |system: &str| summaries.iter().any(|summary| summary.system == system);
     let systems: Vec<[&str; 2]> = PAIRS.map(|(ours, theirs)| [ours, theirs]).into();
-    let systems: Vec<[&str; 2]> = systems
-        .into_iter()
-        .filter(|pair| pair.iter().any(|s| took_part(s)))
-        .collect();
+    let is_compared = |system: &str| {
+        systems
+            .iter()
+            .any(|pair| pair.contains(&system) && pair.iter().all(|it| took_part(it)))
+    };
+    // A pair is shown if it is complete, or if one of its systems would otherwise be missing.
+    let is_shown = |pair: &&[&str; 2]| {
+        pair.iter().all(|it| took_part(it)) || pair.iter().any(|it| took_part(it) && !is_compared(it))
+    };
+    let systems: Vec<[&str; 2]> = systems.iter().filter(is_shown).copied().collect();
     print!("{:52}", "median (p99)");
     for [ours, theirs] in &systems {
         print!("{ours:>16}{theirs:>16}{:>8}", "ratio");

@@ -1,13 +1,15 @@
 //! What is done to a system, and what is measured meanwhile.
 
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::ValueEnum;
-use lab::{History, Mono, Target, Verdict, Writer, WriterOptions, verify, wait_until};
+use lab::{End, History, Lab, Mono, Target, Verdict, Writer, WriterOptions, verify, wait_until};
 use nix::sys::signal::Signal;
 
+use crate::clients::Clients;
 use crate::pgbench::Pgbench;
 use crate::sample::Samples;
 use crate::system::System;
@@ -16,7 +18,7 @@ use crate::{busy, footprint, health_load};
 /// How long anything may take before a run is given up: the slowest known takes well below a minute.
 const PATIENCE: Duration = Duration::from_secs(180);
 /// Rows acknowledged before and after a fault, so that it hits clients in full swing.
-const SWING: u64 = 200;
+const SWING: u64 = 100;
 /// Transactions per second in the busy scenario, unless `--pgbench` is given.
 const BUSY_RATE: u32 = 200;
 
@@ -37,10 +39,13 @@ pub enum Scenario {
     AgentFrozen,
     /// Switchover and node kill under pgbench, without and with standby reports and a logical consumer.
     Busy,
+    /// The only standby, beside a witness, loses power.
+    SilentStandby,
 }
 
 /// What is to be run.
 pub struct Plan {
+    pub lab: Lab,
     /// In this order, after the cluster has started from nothing.
     pub scenarios: Vec<Scenario>,
     /// How long a frozen agent is watched.
@@ -48,7 +53,7 @@ pub struct Plan {
     /// How long a whole cluster is left alone before each fault: a manager may put off a failover that follows too soon
     /// on another change, and that is not what is measured here.
     pub settle: Duration,
-    /// How often each scenario is run.
+    /// How often each switchover, kill and power loss is repeated.
     pub rounds: u32,
     /// A load beside the measured clients.
     pub pgbench: Option<Pgbench>,
@@ -69,11 +74,13 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
     let began = Mono::now();
     system.start().await?;
     let primary = in_sync(system).await?;
-    samples.add(
-        "nothing to three nodes in sync",
-        "ms",
-        ms(Mono::now().since(began)),
-    );
+    if system.servers().len() == 3 {
+        samples.add(
+            "nothing to three nodes in sync",
+            "ms",
+            ms(Mono::now().since(began)),
+        );
+    }
     Writer::prepare(system.servers()[primary]).await?;
     let _load = match &plan.pgbench {
         Some(pgbench) => Some(
@@ -83,10 +90,13 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
         ),
         None => None,
     };
-    let rounds = plan
-        .scenarios
-        .iter()
-        .flat_map(|scenario| (0..plan.rounds).map(move |_| scenario));
+    let rounds = plan.scenarios.iter().flat_map(|scenario| {
+        let rounds = match scenario {
+            Scenario::Footprint | Scenario::Health | Scenario::AgentFrozen | Scenario::Busy => 1,
+            _ => plan.rounds,
+        };
+        (0..rounds).map(move |_| scenario)
+    });
     for scenario in rounds {
         if let Err(e) = one(*scenario, system, plan, samples).await {
             eprintln!("   {scenario:?} failed: {e:#}");
@@ -111,7 +121,14 @@ async fn one<S: System>(
         Scenario::Health => {
             health_load::measure(system.health()[in_sync(system).await?], system, samples).await
         }
-        Scenario::Switchover => switchover("switchover", system, samples).await.map(drop),
+        Scenario::Switchover => {
+            settle(system, plan).await?;
+            switchover("switchover", system, samples).await.map(drop)
+        }
+        Scenario::SilentStandby => {
+            settle(system, plan).await?;
+            silent_standby(system, plan, samples).await
+        }
         Scenario::Busy => Box::pin(compare_busy(system, plan, samples)).await,
         Scenario::PostmasterKill => {
             settle(system, plan).await?;
@@ -119,7 +136,7 @@ async fn one<S: System>(
         }
         Scenario::NodeKill => {
             settle(system, plan).await?;
-            node_kill("node kill", system, samples).await.map(drop)
+            node_kill("node kill", system, plan, samples).await.map(drop)
         }
         Scenario::AgentFrozen => {
             settle(system, plan).await?;
@@ -134,7 +151,9 @@ async fn in_sync<S: System>(system: &S) -> Result<usize> {
 
 async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
     in_sync(system).await?;
-    tokio::time::sleep(plan.settle).await;
+    // A cluster becomes healthy at a fixed point of its period, and the fault must not.
+    let phase = f64::from(RandomState::new().hash_one(0) as u16) / f64::from(u16::MAX);
+    tokio::time::sleep(plan.settle + system.period().mul_f64(phase)).await;
     in_sync(system).await.map(drop)
 }
 
@@ -152,11 +171,11 @@ async fn compare_busy<S: System>(system: &mut S, plan: &Plan, samples: &mut Samp
     };
     for (name, planned) in [("node kill", false), ("switchover", true)] {
         settle(system, plan).await?;
-        let baseline = change_primary(planned, &format!("pgbench {name}"), system, samples).await?;
+        let baseline = change_primary(planned, &format!("pgbench {name}"), system, plan, samples).await?;
         let primary = servers[in_sync(system).await?];
         let clients = busy::start(&plan.postgres, &servers, primary, Box::pin(settle(system, plan))).await;
         let gap = match clients {
-            Ok(_clients) => change_primary(planned, &format!("busy {name}"), system, samples).await,
+            Ok(_clients) => change_primary(planned, &format!("busy {name}"), system, plan, samples).await,
             Err(error) => Err(error),
         };
         let cleaned = busy::clean_up(&servers).await;
@@ -171,31 +190,28 @@ async fn change_primary<S: System>(
     planned: bool,
     label: &str,
     system: &mut S,
+    plan: &Plan,
     samples: &mut Samples,
 ) -> Result<f64> {
     if planned {
         switchover(label, system, samples).await
     } else {
-        node_kill(label, system, samples).await
+        node_kill(label, system, plan, samples).await
     }
 }
 
 async fn switchover<S: System>(label: &str, system: &mut S, samples: &mut Samples) -> Result<f64> {
     let old = in_sync(system).await?;
-    let writer = in_full_swing(system).await?;
+    let clients = in_full_swing(system).await?;
     let ordered = Mono::now();
     system.switchover(old).await?;
     let ended = Mono::now();
-    let new = wait_until("another one is primary, all in sync", PATIENCE, || async {
-        match system.in_sync().await? {
-            same if same == old => bail!("the old one still is"),
-            new => Ok(new),
-        }
-    })
-    .await?;
-    writer.wait_for_acks(SWING, PATIENCE).await?;
-    let history = writer.stop().await;
-    let gap = ms(history.longest_gap(ordered).length());
+    clients.wait_for_another_primary(old, PATIENCE).await?;
+    let resumed = clients.wait_for_acks(SWING, PATIENCE).await?;
+    system.rejoin(old).await?;
+    let new = in_sync(system).await?;
+    let history = clients.stop().await?;
+    let gap = ms(history.longest_gap_between(ordered, resumed).length());
     samples.add(&format!("{label}: write gap"), "ms", gap);
     samples.add(&format!("{label}: command"), "ms", ms(ended.since(ordered)));
     judge(label, system, new, &history, samples).await?;
@@ -204,39 +220,81 @@ async fn switchover<S: System>(label: &str, system: &mut S, samples: &mut Sample
 
 async fn postmaster_kill<S: System>(system: &mut S, samples: &mut Samples) -> Result<()> {
     let old = in_sync(system).await?;
-    let writer = in_full_swing(system).await?;
-    let killed = system.kill_postmaster(old)?;
-    // Backends outlive their postmaster for a moment, so the first row after the kill may still be the old server's.
+    let clients = in_full_swing(system).await?;
+    let killed = system.kill_postmaster(old).await?;
+    let resumed = clients.wait_for_acks(SWING, PATIENCE).await?;
+    system.rejoin(old).await?;
     let new = in_sync(system).await?;
-    writer.wait_for_acks(SWING, PATIENCE).await?;
-    let history = writer.stop().await;
-    samples.add(
-        "postmaster kill: write gap",
-        "ms",
-        ms(history.longest_gap(killed).length()),
-    );
+    let history = clients.stop().await?;
+    let gap = ms(history.longest_gap_between(killed, resumed).length());
+    samples.add("postmaster kill: write gap", "ms", gap);
     judge("postmaster kill", system, new, &history, samples).await
 }
 
-async fn node_kill<S: System>(label: &str, system: &mut S, samples: &mut Samples) -> Result<f64> {
+/// Drops the node's packets first, because the kernel would reset the connections of killed processes.
+fn power_off<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<Mono> {
+    plan.lab.network()?.cut(system.host(node).end()?, End::Any)?;
+    system.power_off(node)
+}
+
+async fn power_on<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<()> {
+    plan.lab.network()?.heal()?;
+    system.power_on(node).await
+}
+
+async fn node_kill<S: System>(
+    label: &str,
+    system: &mut S,
+    plan: &Plan,
+    samples: &mut Samples,
+) -> Result<f64> {
     let old = in_sync(system).await?;
-    let writer = in_full_swing(system).await?;
-    let cut = system.power_off(old)?;
-    let gap_end = writer.wait_for_ack_after(cut, PATIENCE).await?.acked;
-    writer.wait_for_acks(SWING, PATIENCE).await?;
+    let clients = in_full_swing(system).await?;
+    let cut = power_off(system, old, plan)?;
+    let resumed = clients.wait_for_acks(SWING, PATIENCE).await;
     let restored = Mono::now();
-    system.power_on(old).await?;
-    let new = in_sync(system).await?;
+    power_on(system, old, plan).await?;
+    let (resumed, new) = (resumed?, in_sync(system).await?);
     samples.add(
         &format!("{label}: back in sync after power-on"),
         "ms",
         ms(Mono::now().since(restored)),
     );
-    let history = writer.stop().await;
-    let gap = ms(history.longest_gap_between(cut, gap_end).length());
+    let history = clients.stop().await?;
+    let gap = ms(history.longest_gap_between(cut, resumed).length());
     samples.add(&format!("{label}: write gap"), "ms", gap);
     judge(label, system, new, &history, samples).await?;
     Ok(gap)
+}
+
+async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) -> Result<()> {
+    let primary = in_sync(system).await?;
+    let standby = 1 - primary;
+    empty_table(system, primary).await?;
+    let options = WriterOptions {
+        statement: PATIENCE,
+        ..WriterOptions::default()
+    };
+    let writer = Writer::start(Target::One(system.servers()[primary]), options);
+    writer.wait_for_acks(SWING, PATIENCE).await?;
+    let cut = power_off(system, standby, plan)?;
+    let resumed = writer.wait_for_acks(SWING, PATIENCE).await;
+    let history = writer.stop().await;
+    power_on(system, standby, plan).await?;
+    resumed?;
+    samples.add(
+        "silent standby: write gap",
+        "ms",
+        ms(history.longest_gap(cut).length()),
+    );
+    judge(
+        "silent standby",
+        system,
+        in_sync(system).await?,
+        &history,
+        samples,
+    )
+    .await
 }
 
 /// Some clients stay with the old primary whatever happens, others look for a writable server as usual.
@@ -312,11 +370,11 @@ async fn agent_frozen<S: System>(system: &mut S, watch: Duration, samples: &mut 
 }
 
 /// Clients that have just written a few hundred rows to an empty table.
-async fn in_full_swing<S: System>(system: &S) -> Result<Writer> {
+async fn in_full_swing<S: System>(system: &S) -> Result<Clients> {
     empty_table(system, in_sync(system).await?).await?;
-    let writer = Writer::start(Target::Hosts(system.servers()), WriterOptions::default());
-    writer.wait_for_acks(SWING, PATIENCE).await?;
-    Ok(writer)
+    let clients = Clients::start(system.servers());
+    clients.wait_for_acks(SWING, PATIENCE).await?;
+    Ok(clients)
 }
 
 async fn empty_table<S: System>(system: &S, primary: usize) -> Result<()> {

@@ -2,17 +2,31 @@
 
 use std::future::Future;
 use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Result;
-use lab::Mono;
+use lab::{Host, Mono};
 use nix::sys::signal::Signal;
 
-/// A cluster of three nodes, numbered from 0, each an agent and a server on a host of its own.
+/// What all systems have in common.
+pub struct Setup {
+    /// The directory of the PostgreSQL binaries.
+    pub postgres: PathBuf,
+    pub wal_level: &'static str,
+    /// Three, or two and a witness.
+    pub data_nodes: usize,
+}
+
+/// A cluster of data nodes, numbered from 0, each an agent and a server on a host of its own.
 pub trait System {
+    /// The host of a node.
+    fn host(&self, node: usize) -> &Host;
+
     /// Starts everything from empty disks. Returns once the programs run; see [`System::in_sync`].
     fn start(&mut self) -> impl Future<Output = Result<()>>;
 
-    /// The primary's number, once there is one and both other servers stream from it as synchronous candidates.
+    /// The primary's number, once there is one and all other servers stream from it as synchronous candidates.
     ///
     /// # Errors
     /// It is not so now: says what is missing.
@@ -35,14 +49,24 @@ pub trait System {
     /// Gives it back.
     fn power_on(&mut self, node: usize) -> impl Future<Output = Result<()>>;
 
+    /// Makes a former primary a standby, if the system does not do that itself.
+    fn rejoin(&mut self, _node: usize) -> impl Future<Output = Result<()>> {
+        async { Ok(()) }
+    }
+
+    /// The period of the system's main loop or lease renewal.
+    fn period(&self) -> Duration {
+        Duration::from_millis(500)
+    }
+
     /// Kills the server's main process.
-    fn kill_postmaster(&self, node: usize) -> Result<Mono>;
+    fn kill_postmaster(&mut self, node: usize) -> impl Future<Output = Result<Mono>>;
 
     /// Sends a signal to the agent alone.
     fn signal_agent(&self, node: usize, signal: Signal) -> Result<Mono>;
 
     /// Orders a change of primary, away from `node`, as an operator would, and waits for the command's end.
-    fn switchover(&self, node: usize) -> impl Future<Output = Result<()>>;
+    fn switchover(&mut self, node: usize) -> impl Future<Output = Result<()>>;
 
     /// The processes of a node that are the agent's own (not the server's).
     fn agent_pids(&self, node: usize) -> Vec<i32>;
@@ -54,8 +78,8 @@ pub trait System {
     fn logs(&self) -> String;
 }
 
-/// Asks the servers themselves, so that both systems are measured by one rule: one is writable, and two stream from it
-/// and count for synchronous commits.
+/// Asks the servers themselves, so that both systems are measured by one rule: one is writable, and the others stream
+/// from it and count for synchronous commits.
 ///
 /// # Errors
 /// It is not so; says what was seen.
@@ -76,7 +100,7 @@ pub async fn servers_in_sync(servers: &[SocketAddr]) -> Result<usize> {
                 .and_then(|row| row.get(i)?.clone())
                 .unwrap_or_default()
         };
-        if field(0) == "f" && field(1) == "2" {
+        if field(0) == "f" && field(1) == (servers.len() - 1).to_string() {
             return Ok(i);
         }
         seen.push(format!(

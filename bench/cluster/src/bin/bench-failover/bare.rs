@@ -1,0 +1,230 @@
+//! PostgreSQL alone: the steps of a change of primary, scripted without detection, consensus or fencing. This is the
+//! lower bound for any manager.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use lab::{DEADLINE, Host, Lab, Mono, Program, processes, sql, wait_until};
+use nix::sys::signal::Signal;
+
+use crate::system::{Setup, System, servers_in_sync};
+
+const POLL: Duration = Duration::from_millis(1);
+
+pub struct Bare {
+    lab: Lab,
+    bin_dir: PathBuf,
+    wal_level: &'static str,
+    hosts: Vec<Host>,
+    primary: usize,
+    servers: Vec<Option<Program>>,
+}
+
+impl Bare {
+    pub fn new(lab: &Lab, setup: &Setup) -> Result<Bare> {
+        let hosts = (1..=setup.data_nodes).map(|i| lab.host(&format!("b{i}")));
+        Ok(Bare {
+            lab: lab.clone(),
+            bin_dir: setup.postgres.clone(),
+            wal_level: setup.wal_level,
+            primary: 0,
+            hosts: hosts.collect::<Result<_>>()?,
+            servers: (0..setup.data_nodes).map(|_| None).collect(),
+        })
+    }
+
+    fn data_dir(&self, node: usize) -> PathBuf {
+        self.hosts[node].dir().join("data")
+    }
+
+    fn address(&self, node: usize) -> SocketAddr {
+        (self.hosts[node].ip(), 5432).into()
+    }
+
+    fn log(&self, node: usize) -> PathBuf {
+        self.lab.dir().join(format!("b{}.log", node + 1))
+    }
+
+    fn conninfo(&self, primary: usize) -> String {
+        format!("host={} user=postgres", self.hosts[primary].ip())
+    }
+
+    /// Runs a PostgreSQL program on the node's data directory.
+    fn utility(&self, node: usize, name: &str, args: &[&str]) -> Result<()> {
+        let data = format!("--pgdata={}", self.data_dir(node).display());
+        let args = [&[data.as_str()], args].concat();
+        let program = self.bin_dir.join(name);
+        self.hosts[node]
+            .output(self.lab.servers_run_as(), &program, &args)
+            .map(drop)
+    }
+
+    async fn start_server(&mut self, node: usize) -> Result<()> {
+        let data = self.data_dir(node).display().to_string();
+        let (program, log) = (self.bin_dir.join("postgres"), self.log(node));
+        let server = self.hosts[node].run(self.lab.servers_run_as(), &log, &program, &["-D", &data])?;
+        self.servers[node] = Some(server);
+        wait_until("the server starts", DEADLINE, || {
+            sql::value(self.address(node), "SELECT 1")
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Replaces a node with a new standby.
+    async fn copy(&mut self, node: usize, primary: usize) -> Result<()> {
+        self.hosts[node].power_off()?;
+        if self.data_dir(node).exists() {
+            fs::remove_dir_all(self.data_dir(node))?;
+        }
+        self.hosts[node].power_on().await?;
+        self.utility(
+            node,
+            "pg_basebackup",
+            &["-R", "-c", "fast", "-d", &self.conninfo(primary)],
+        )?;
+        self.start_server(node).await
+    }
+
+    fn signal(&self, node: usize, signal: Signal) -> Result<Mono> {
+        let pid = self.hosts[node].postmaster_pid(&self.data_dir(node));
+        let at = Mono::now();
+        processes::signal(pid.context("the server is not running")?, signal)?;
+        Ok(at)
+    }
+
+    /// Promotes the standby with the most WAL, lets the other one follow it, and waits for its first commit.
+    async fn replace(&mut self, old: usize) -> Result<()> {
+        let (a, b) = ((old + 1) % 3, (old + 2) % 3);
+        let received = "SELECT pg_last_wal_receive_lsn() - '0/0'";
+        let (of_a, of_b) = tokio::try_join!(
+            sql::value(self.address(a), received),
+            sql::value(self.address(b), received)
+        )?;
+        let (new, other) = if of_a.parse::<u64>()? >= of_b.parse()? {
+            (a, b)
+        } else {
+            (b, a)
+        };
+        let follow = async {
+            let set = format!("ALTER SYSTEM SET primary_conninfo = '{}'", self.conninfo(new));
+            sql::query(self.address(other), &set).await?;
+            // A standby that connects during the promotion can wait for wal_retrieve_retry_interval.
+            while self.data_dir(new).join("standby.signal").exists() {
+                tokio::time::sleep(POLL).await;
+            }
+            self.signal(other, Signal::SIGHUP)
+        };
+        tokio::try_join!(sql::query(self.address(new), "SELECT pg_promote(false)"), follow)?;
+        let commit = "SELECT pg_logical_emit_message(true, 'bench', '')";
+        wait_until("the first commit", DEADLINE, || {
+            sql::query(self.address(new), commit)
+        })
+        .await?;
+        self.primary = new;
+        Ok(())
+    }
+}
+
+fn append(file: &Path, text: &str) -> Result<()> {
+    Ok(fs::write(file, fs::read_to_string(file)? + text)?)
+}
+
+impl System for Bare {
+    fn host(&self, node: usize) -> &Host {
+        &self.hosts[node]
+    }
+
+    async fn start(&mut self) -> Result<()> {
+        self.hosts[0].power_on().await?;
+        self.utility(
+            0,
+            "initdb",
+            &["-U", "postgres", "--data-checksums", "--locale=C.UTF-8"],
+        )?;
+        let settings = format!(
+            "listen_addresses = '*'\nunix_socket_directories = ''\nshared_buffers = 32MB\nmax_connections = 50\n\
+             max_wal_size = 256MB\nwal_keep_size = 128MB\nwal_level = {}\nwal_retrieve_retry_interval = 100ms\n\
+             synchronous_standby_names = 'ANY 1 (*)'\nrestart_after_crash = off\n",
+            self.wal_level
+        );
+        append(&self.data_dir(0).join("postgresql.conf"), &settings)?;
+        append(
+            &self.data_dir(0).join("pg_hba.conf"),
+            "host all all all trust\nhost replication all all trust\n",
+        )?;
+        self.start_server(0).await?;
+        for node in 1..self.hosts.len() {
+            self.copy(node, 0).await?;
+        }
+        Ok(())
+    }
+
+    async fn in_sync(&self) -> Result<usize> {
+        servers_in_sync(&self.servers()).await
+    }
+
+    fn servers(&self) -> Vec<SocketAddr> {
+        (0..self.hosts.len()).map(|node| self.address(node)).collect()
+    }
+
+    fn health(&self) -> Vec<SocketAddr> {
+        Vec::new()
+    }
+
+    fn power_off(&mut self, _node: usize) -> Result<Mono> {
+        bail!("PostgreSQL alone does not detect a power loss")
+    }
+
+    async fn power_on(&mut self, _node: usize) -> Result<()> {
+        bail!("PostgreSQL alone does not detect a power loss")
+    }
+
+    async fn kill_postmaster(&mut self, node: usize) -> Result<Mono> {
+        let killed = self.signal(node, Signal::SIGKILL)?;
+        // Backends outlive the postmaster, and must not commit after the positions are compared.
+        for process in self.hosts[node].processes() {
+            if process.name.starts_with("postgres") {
+                // It may have exited already.
+                let _ = processes::signal(process.pid, Signal::SIGKILL);
+            }
+        }
+        self.replace(node).await?;
+        Ok(killed)
+    }
+
+    fn signal_agent(&self, _node: usize, _signal: Signal) -> Result<Mono> {
+        bail!("PostgreSQL alone has no agent")
+    }
+
+    async fn switchover(&mut self, node: usize) -> Result<()> {
+        sql::query(self.address(node), "CHECKPOINT").await?;
+        self.signal(node, Signal::SIGINT)?;
+        let mut server = self.servers[node].take().context("the server is not running")?;
+        while server.ended()?.is_none() {
+            tokio::time::sleep(POLL).await;
+        }
+        self.replace(node).await
+    }
+
+    async fn rejoin(&mut self, node: usize) -> Result<()> {
+        self.copy(node, self.primary).await
+    }
+
+    fn agent_pids(&self, _node: usize) -> Vec<i32> {
+        Vec::new()
+    }
+
+    fn store_pids(&self) -> Vec<i32> {
+        Vec::new()
+    }
+
+    fn logs(&self) -> String {
+        (0..self.hosts.len())
+            .map(|node| crate::patroni::tail(&self.log(node)))
+            .collect()
+    }
+}
