@@ -66,6 +66,12 @@ impl World {
 
     pub(super) fn apply_passwords(&mut self, node: usize, state: &ClusterState) {
         let (now, wanted) = (self.now, &state.secrets.replication_password);
+        // The agent knows the password from its start, even if the server is busy then.
+        self.agent(node)
+            .tasks
+            .passwords
+            .known
+            .get_or_insert_with(|| wanted.clone());
         let server = &self.nodes[node].server;
         if server.hung_until > now || self.agent(node).job.is_some() {
             return;

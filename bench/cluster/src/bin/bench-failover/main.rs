@@ -65,7 +65,7 @@ struct Args {
     /// How long a whole cluster is left alone before each fault, in seconds.
     #[arg(long, default_value_t = 2)]
     settle: u64,
-    /// How often each switchover, kill and power loss is repeated in each cluster.
+    /// How often the primary loses power in each cluster; the other faults are repeated a third as often.
     #[arg(long, default_value_t = 30)]
     rounds: u32,
     /// The same for Patroni, whose failovers take most of the time (default: --rounds).

@@ -53,7 +53,7 @@ pub struct Plan {
     /// How long a whole cluster is left alone before each fault: a manager may put off a failover that follows too soon
     /// on another change, and that is not what is measured here.
     pub settle: Duration,
-    /// How often each switchover, kill and power loss is repeated.
+    /// How often the primary loses power. The other faults are repeated a third as often.
     pub rounds: u32,
     /// A load beside the measured clients.
     pub pgbench: Option<Pgbench>,
@@ -93,7 +93,10 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
     let rounds = plan.scenarios.iter().flat_map(|scenario| {
         let rounds = match scenario {
             Scenario::Footprint | Scenario::Health | Scenario::AgentFrozen | Scenario::Busy => 1,
-            _ => plan.rounds,
+            Scenario::NodeKill => plan.rounds,
+            Scenario::Switchover | Scenario::PostmasterKill | Scenario::SilentStandby => {
+                plan.rounds.div_ceil(3)
+            }
         };
         (0..rounds).map(move |_| scenario)
     });
