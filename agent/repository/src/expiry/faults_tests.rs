@@ -393,7 +393,19 @@ async fn an_increment_that_was_finished_has_all_that_it_is_an_increment_of() {
             }
             back_up(&writer, "late", 10, Some("f2")).await
         };
-        let (swept, written) = tokio::join!(run(&sweeper, later(5)), writing);
+        let sweeping = async {
+            // The writer compresses on other threads, so on a busy machine it would never come first.
+            while seed % 4 == 0
+                && !keys(&inner)
+                    .await
+                    .iter()
+                    .any(|key| key.ends_with("late/manifest"))
+            {
+                tokio::task::yield_now().await;
+            }
+            run(&sweeper, later(5)).await
+        };
+        let (swept, written) = tokio::join!(sweeping, writing);
         swept.expect("runs");
         let what = format!("seed {seed}: {written:?}");
         let all = backups(&writer, &line()).await.expect("lists");
