@@ -13,6 +13,7 @@ mod runner;
 #[cfg(test)]
 mod tests;
 
+pub use agent_core::cluster::STEP_DEADLINE as DEADLINE;
 pub use meters::Meters;
 pub use runner::Runner;
 
@@ -63,6 +64,3 @@ pub enum Then {
     RepeatAfter(Duration),
     Done,
 }
-
-/// The deadline of steps that no client is waiting for.
-pub const DEADLINE: Duration = Duration::from_secs(120);

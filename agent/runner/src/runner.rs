@@ -1,7 +1,9 @@
 //! The loop around a step function.
 
 use crate::{Claim, Executor, Meters, Next, Then};
-use agent_core::cluster::{ClusterState, Command, ProcedureAct, ProcedureKey, Retry, StepError};
+use agent_core::cluster::{
+    ClusterState, Command, ProcedureAct, ProcedureKey, RECORD_ERROR_EVERY, Retry, StepError,
+};
 use agent_core::redact;
 use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, failpoint};
@@ -14,8 +16,6 @@ use tokio::time::{Instant, sleep, timeout};
 const POLL: Duration = Duration::from_millis(500);
 /// Recording an error must not hold up the next attempt for long.
 const RECORD_WITHIN: Duration = Duration::from_secs(1);
-/// The least time between two recorded errors of one class. Messages can differ with every attempt.
-const RECORD_EVERY: Duration = Duration::from_secs(10);
 /// How much of one attempt counts toward the deadline. A long attempt has probably made progress.
 const ATTEMPT_COUNTS: Duration = Duration::from_secs(10);
 
@@ -129,11 +129,16 @@ impl<E: Executor> Runner<'_, E> {
             tracing::info!(kind, ?step, class = ?error.class, %error, "procedure step failed");
             failures.logged = Some(error.clone());
         }
-        if retry.record && (new_class || failures.recorded_at.is_none_or(|at| at.elapsed() >= RECORD_EVERY)) {
+        if retry.record
+            && (new_class
+                || failures
+                    .recorded_at
+                    .is_none_or(|at| at.elapsed() >= RECORD_ERROR_EVERY))
+        {
             failures.recorded_at = Some(Instant::now());
             if !self.record(&claim.key, Some(error)).await {
                 // An operator can only act on an error that is recorded.
-                return Some(retry.after.unwrap_or(RECORD_EVERY));
+                return Some(retry.after.unwrap_or(RECORD_ERROR_EVERY));
             }
         }
         failures.lasting += retry.after.unwrap_or_default();

@@ -166,6 +166,13 @@ async fn list(session: &Session, all: bool) -> Result<ListReply, Failure> {
     .await
 }
 
+/// The newest procedure of `kind`. `None` also if the agents cannot tell.
+pub(super) async fn newest(session: &Session, kind: Kind) -> Option<Procedure> {
+    let all = list(session, true).await.ok()?.procedures.into_iter();
+    all.filter(|procedure| procedure.kind() == kind)
+        .max_by_key(|procedure| procedure.id)
+}
+
 async fn get(session: &Session, request: &GetRequest) -> Result<Procedure, Failure> {
     ask(session, Intent::Read, async |mut client| {
         client.get(request.clone()).await

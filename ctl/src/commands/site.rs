@@ -1,12 +1,13 @@
 //! `pgctl site`: a whole cluster as the copy of another one.
 
-use super::Frame;
+use super::{Frame, procedure};
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::recovery_wait::RecoveryWait;
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::span;
 use proto::control::{Cluster, DirectSiteRequest, Site};
+use proto::procedure::{Kind, State};
 use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(300);
@@ -148,7 +149,7 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
         even_if_it_serves: args.force,
         verify_handover: false,
     };
-    let after = direct(frame, &request, |cluster| {
+    let after = direct(frame, &request, Kind::SiteFollow, |cluster| {
         let site = cluster.site.as_ref();
         site.is_some_and(|site| site.phase == "following")
     })
@@ -190,7 +191,7 @@ async fn promote(frame: &Frame, args: &Promote) -> Result<(), Failure> {
         even_if_it_serves: args.even_if_it_serves,
         ..DirectSiteRequest::default()
     };
-    let after = direct(frame, &request, |cluster| {
+    let after = direct(frame, &request, Kind::SitePromote, |cluster| {
         cluster.site.is_none() && cluster.writable
     })
     .await?;
@@ -234,12 +235,15 @@ async fn send(
     Ok(())
 }
 
-/// Orders it, and waits until it is so.
+/// Starts the procedure, and waits until it is done or canceled.
 async fn direct(
     frame: &Frame,
     request: &DirectSiteRequest,
+    kind: Kind,
     done: impl Fn(&Cluster) -> bool,
 ) -> Result<Cluster, Failure> {
+    let earlier = procedure::newest(&frame.session, kind).await;
+    let earlier = earlier.filter(|earlier| earlier.ended_unix_ms.is_some());
     send(frame, request, SETTLE_TIMEOUT, None).await?;
     let begun = Instant::now();
     let mut quiet = false;
@@ -250,6 +254,15 @@ async fn direct(
         {
             frame.session.wait_until_visible().await;
             return Ok(cluster);
+        }
+        if let Some(own) = procedure::newest(&frame.session, kind).await
+            && own.state() == State::Canceled
+            && earlier.as_ref().is_none_or(|earlier| earlier.id < own.id)
+        {
+            return Err(Failure::refused(
+                "procedure-canceled",
+                format!("procedure {} was canceled", own.id),
+            ));
         }
         if begun.elapsed() > QUIET && !quiet {
             quiet = true;

@@ -14,7 +14,7 @@ pub(super) fn procedure(
     record: &ProcedureRecord,
     overview: &dyn Overview,
 ) -> wire::Procedure {
-    let mut status = state.procedure_status(record);
+    let status = state.procedure_status(record);
     let view = overview.view();
     let node = status
         .executor
@@ -22,12 +22,6 @@ pub(super) fn procedure(
     let report = node
         .and_then(|node| view.reports.get(&node))
         .map(|(_, report)| &**report);
-    if record.key.kind == ProcedureKind::Reinit {
-        // The node loop retries the copy, and reports its error.
-        status
-            .detail
-            .extend(report.and_then(|report| report.pg.as_ref()?.trouble.as_deref()));
-    }
     let known = |time: WallTime| Some(time.0).filter(|ms| *ms > 0);
     wire::Procedure {
         id: record.id,

@@ -1,10 +1,11 @@
 //! The choice among failover candidates.
 
 use crate::fixtures::{N1, N2, N3, at, coordinator_view, report, round, rule, serving, standby, told};
-use agent_core::cluster::{Command, SyncMode};
+use agent_core::cluster::{Command, Release, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, decide};
-use agent_core::ids::{Epoch, NodeId};
+use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::Lsn;
+use agent_core::time::MonoTime;
 use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, Server};
 use agent_core::vitals::Disk;
 
@@ -105,4 +106,34 @@ fn a_filling_disk_outweighs_a_replay_backlog() {
     for k in [1, 2] {
         assert_eq!(promoted(SyncMode::Quorum, k, FILLING, SLOW), N3);
     }
+}
+
+#[test]
+fn a_standby_that_has_just_started_is_not_assumed_to_have_the_slots() {
+    let mut state = serving(SyncMode::Quorum);
+    state.sync = vec![rule(1, N1, 2, &[N2, N3])];
+    let with_slots = |node, names: &[&str]| {
+        let mut report = report_of(node, HEALTHY);
+        let pg = report.pg.as_mut().unwrap();
+        pg.data = Some(DataId(u32::try_from(node.0).unwrap()));
+        pg.slot_names = Some(names.iter().map(|name| (*name).to_owned()).collect());
+        pg.missing_slots.unchecked = true;
+        report
+    };
+    let granted = |pledged: &[NodeId], waited_ms: u64| {
+        let reports = vec![with_slots(N2, &["pgctl_n3_3"]), with_slots(N3, &["cdc"])];
+        let mut view = coordinator_view(N2, &state, reports);
+        let pledges: Vec<_> = pledged.iter().map(|node| (*node, told(2, END))).collect();
+        let mut round = round(2, &pledges);
+        round.released.insert(N1, Release::at(None));
+        round.started = MonoTime(view.now.0 - waited_ms);
+        view.memory.round = Some(round);
+        match decide(&view).actions.first() {
+            Some(ClusterAction::Propose(Command::ChangeEpoch(change))) => Some(change.to),
+            _ => None,
+        }
+    };
+    assert_eq!(granted(&[N2, N3], 1_000), Some(N3));
+    assert_eq!(granted(&[N2], 1_000), None);
+    assert_eq!(granted(&[N2], 5_000), Some(N2));
 }

@@ -18,6 +18,7 @@ mod mangled_reports;
 mod node;
 mod pg_upgrade;
 mod presence;
+mod procedure_errors;
 mod procedures;
 mod purpose;
 mod restarts;

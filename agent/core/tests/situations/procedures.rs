@@ -21,7 +21,7 @@ use agent_core::time::WallTime;
 use agent_core::view::{PgObservation, Progress};
 use std::collections::BTreeMap;
 
-const AT: WallTime = WallTime(1_000);
+pub const AT: WallTime = WallTime(1_000);
 
 /// Each kind that can start on a primary cluster, and whether it can be paused and canceled in its first step.
 const KINDS: [(&str, bool, bool); 11] = [
@@ -33,12 +33,12 @@ const KINDS: [(&str, bool, bool); 11] = [
     ("restore", false, true),
     ("rollout", true, true),
     ("upgrade", true, true),
-    ("site-follow", false, false),
+    ("site-follow", false, true),
     ("password-rotation", false, false),
     ("backup", false, true),
 ];
 
-fn start(kind: &str, id: &str) -> Command {
+pub fn start(kind: &str, id: &str) -> Command {
     let (id, at) = (request(id), AT);
     let request = Some(id.clone());
     match kind {
@@ -152,7 +152,7 @@ fn start(kind: &str, id: &str) -> Command {
     }
 }
 
-fn started(kind: &str) -> ClusterState {
+pub fn started(kind: &str) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = FEATURE_LEVEL;
     state.apply(&start(kind, "first")).unwrap();
@@ -169,14 +169,14 @@ fn act(state: &mut ClusterState, act: ProcedureAct) -> Result<Applied, Rejected>
     })
 }
 
-fn control(state: &mut ClusterState, control: ProcedureControl) -> Result<Applied, String> {
+pub fn control(state: &mut ClusterState, control: ProcedureControl) -> Result<Applied, String> {
     act(state, ProcedureAct::Control { id: 1, control }).map_err(|rejected| match rejected {
         Rejected::Conflict { id, .. } => id,
         Rejected::Gate { .. } => panic!("{rejected}"),
     })
 }
 
-fn first(state: &ClusterState) -> ProcedureState {
+pub fn first(state: &ClusterState) -> ProcedureState {
     state.procedure_status(&state.procedures.records[0]).state
 }
 
@@ -209,7 +209,7 @@ fn open_gate(state: &mut ClusterState) {
         .unwrap();
 }
 
-fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
+pub fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
     let reports = vec![
         well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
         well(N2, 1, standby(at(2, 300), true)),
@@ -221,7 +221,7 @@ fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
     }
 }
 
-fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
+pub fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
     decide(view).actions.into_iter().find_map(|action| match action {
         ClusterAction::Propose(command) => Some(command),
         _ => None,

@@ -5,6 +5,7 @@ use agent_core::cluster::{ClusterState, Command, OtherSite, SiteAct, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
 use agent_core::decide::node::{NodeAction, decide};
 use agent_core::ids::{Epoch, NodeId};
+use agent_core::not_streaming::{Answer, NotStreaming};
 use agent_core::pg::ControlState;
 use agent_core::time::WallTime;
 use agent_core::view::Server;
@@ -129,4 +130,47 @@ fn who_has_most_takes_over_and_only_when_nothing_more_is_received() {
     assert!(state.following.is_none() && state.timeline > at(7, 0).timeline);
     // Its standbys may still lie on the line that was followed.
     assert!(state.was_granted(at(7, 0).timeline));
+}
+
+#[test]
+fn an_empty_node_does_not_lead_before_a_node_with_data_had_time_to_report() {
+    let mut state = following();
+    state.creator = None;
+    let mut empty = observed(Server::NoData, ControlState::ShutDown, 2);
+    empty.control = None;
+    let lead = |wall, reports| {
+        let mut view = coordinator_view(N1, &state, reports);
+        view.wall = WallTime(wall);
+        match decide_for_all(&view).actions.first() {
+            Some(ClusterAction::Propose(Command::Site {
+                act: SiteAct::Lead { node },
+                ..
+            })) => Some(*node),
+            _ => None,
+        }
+    };
+    let first = || report(N1, empty.clone());
+    assert_eq!(lead(1_000, vec![first()]), None);
+    assert_eq!(lead(1_000, vec![first(), report(N2, down())]), Some(N2));
+    assert_eq!(lead(30_000, vec![first()]), Some(N1));
+}
+
+#[test]
+fn a_node_that_is_not_consistent_yet_restarts_to_follow_a_new_lead() {
+    let mut state = following();
+    let down = decide(&node_view(N3, &state, down())).actions;
+    let [NodeAction::Start { conf }] = down.as_slice() else {
+        panic!("{down:?}");
+    };
+    let mut waiting = observed(Server::Starting, ControlState::InArchiveRecovery, 2);
+    waiting.not_streaming = Some(NotStreaming {
+        answer: Some(Answer::Unreachable { why: String::new() }),
+        ..NotStreaming::default()
+    });
+    for (lead, expected) in [(N1, vec![]), (N2, vec![NodeAction::Stop])] {
+        state.creator = Some(lead);
+        let mut view = node_view(N3, &state, waiting.clone());
+        view.conf = Some(conf.clone());
+        assert_eq!(decide(&view).actions, expected);
+    }
 }

@@ -347,7 +347,7 @@ async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
 
 async fn control(session: &Session, id: &str, cancel: bool, hold: Duration) {
     if cancel {
-        session.run(&["procedure", "cancel", id]).await;
+        session.run(&["procedure", "cancel", "--yes", id]).await;
         return;
     }
     session.run(&["procedure", "pause", id]).await;

@@ -1,7 +1,9 @@
 //! The commands that apply to procedures of every kind.
 
 use super::tracking::bounded;
-use super::{PROCEDURE_LEVEL, ProcedureKey, ProcedureKind, ProcedureRecord, Reinit, ReinitPhase, StepError};
+use super::{
+    ErrorTimes, PROCEDURE_LEVEL, ProcedureKey, ProcedureKind, ProcedureRecord, Reinit, ReinitPhase, StepError,
+};
 use crate::cluster::apply::{Outcome, conflict};
 use crate::cluster::{
     Applied, ClusterState, DutyKind, Rejected, RestartAct, RestoreAct, RolloutAct, RolloutPhase, SiteAct,
@@ -75,14 +77,17 @@ impl ClusterState {
         match act {
             ProcedureAct::Control { id, control } => self.control(*id, *control, at),
             ProcedureAct::Report { key, error } => {
-                let error = error.as_ref().map(|error| StepError {
-                    message: bounded(&error.message),
-                    ..*error
+                let error = error.as_ref().map(StepError::bounded);
+                let record = self.procedures.find_mut(key);
+                let Some(record) = record.filter(|record| record.error != error) else {
+                    return Ok(Applied::Unchanged);
+                };
+                let earlier = record.error.as_ref().and(record.error_times);
+                record.error_times = error.as_ref().map(|_| ErrorTimes {
+                    first: earlier.map_or(at, |times| times.first),
+                    latest: at,
                 });
-                match self.procedures.find_mut(key) {
-                    Some(record) if record.error != error => record.error = error,
-                    _ => return Ok(Applied::Unchanged),
-                }
+                record.error = error;
                 Ok(Applied::Done)
             }
             ProcedureAct::RequestReinit {
@@ -240,8 +245,8 @@ impl ClusterState {
                 Some(planned) if planned.becomes() == id => self.plan_switchover(None, CANCELED, at),
                 _ => self.cancel_switchover(at),
             },
-            ProcedureKind::ManualFailover if self.pause.is_some() => {
-                refused("the primary may be fenced already, and a paused cluster would not replace it")
+            ProcedureKind::ManualFailover | ProcedureKind::SiteFollow if self.pause.is_some() => {
+                refused("the primary may have stopped already, and a paused cluster would not replace it")
             }
             ProcedureKind::ManualFailover => Ok(self.drop_failover_order(&id, CANCELED, at)),
             ProcedureKind::Restart => {
@@ -270,7 +275,10 @@ impl ClusterState {
             },
             ProcedureKind::Upgrade => self.order_for_upgrade(UpgradeOrder::Abort, at),
             ProcedureKind::SiteFollow => {
-                refused("the primary is shutting down; run \"pgctl site promote\" afterward")
+                // No server follows the source cluster before the stop is confirmed, which ends the procedure.
+                self.following = None;
+                self.record(at, "site-follow-canceled", why);
+                Ok(Applied::Done)
             }
             ProcedureKind::SitePromote => match self.following.clone() {
                 Some(following) => self.change_site(&SiteAct::Follow { site: following.site }, at),

@@ -3,6 +3,11 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// How long a step may keep failing before it needs an operator.
+pub const STEP_DEADLINE: Duration = Duration::from_secs(120);
+/// The least time between two recorded errors of a step. Messages can differ with every attempt.
+pub const RECORD_ERROR_EVERY: Duration = Duration::from_secs(10);
+
 /// What can resolve an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -37,6 +42,15 @@ impl StepError {
         StepError {
             class: ErrorClass::NeedsOperator,
             message: message.to_string(),
+        }
+    }
+
+    /// The error as a record stores it.
+    #[must_use]
+    pub(crate) fn bounded(&self) -> StepError {
+        StepError {
+            class: self.class,
+            message: super::tracking::bounded(&self.message),
         }
     }
 

@@ -20,10 +20,10 @@ mod steps;
 mod tracking;
 
 pub use control::{ProcedureAct, ProcedureControl};
-pub use error::{ErrorClass, Retry, StepError};
+pub use error::{ErrorClass, RECORD_ERROR_EVERY, Retry, STEP_DEADLINE, StepError};
 pub use progress::{WorkProgress, WorkUnit};
 pub use record::{
-    ProcedureKey, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState, Procedures,
+    ErrorTimes, ProcedureKey, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState, Procedures,
 };
 pub(crate) use reinit::PRIMARY_CHANGED;
 pub use reinit::{Reinit, ReinitPhase};

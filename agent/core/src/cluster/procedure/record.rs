@@ -101,6 +101,13 @@ pub struct ProcedureOutcome {
     pub at: WallTime,
 }
 
+/// When the errors of a step were recorded, since it last made progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorTimes {
+    pub first: WallTime,
+    pub latest: WallTime,
+}
+
 /// One procedure, in progress or ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcedureRecord {
@@ -117,6 +124,9 @@ pub struct ProcedureRecord {
     pub paused: bool,
     /// Why the last attempt at the current step failed.
     pub error: Option<StepError>,
+    /// Valid while `error` is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error_times: Option<ErrorTimes>,
     /// The epoch whose promotion completes it, once that epoch has been granted.
     pub awaits: Option<Epoch>,
     pub outcome: Option<ProcedureOutcome>,

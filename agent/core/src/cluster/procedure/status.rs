@@ -166,7 +166,6 @@ impl ClusterState {
         let running = self.restores.running.as_ref()?;
         let key = ProcedureKey::new(ProcedureKind::Restore, &running.id);
         let mut status = ProcedureStatus {
-            detail: running.trouble.clone().unwrap_or_default(),
             executor: Some(running.node),
             since: Some(running.since),
             ..ProcedureStatus::new(key, self.name_of(running.node), running.phase.name())

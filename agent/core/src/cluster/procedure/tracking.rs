@@ -34,6 +34,7 @@ fn new_record(id: u64, status: &ProcedureStatus, at: WallTime) -> ProcedureRecor
         step_since: at,
         paused: false,
         error: None,
+        error_times: None,
         awaits: None,
         outcome: None,
     }

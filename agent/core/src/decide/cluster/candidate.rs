@@ -5,7 +5,7 @@ use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LO
 use crate::decide::is_filling_up;
 use crate::ids::NodeId;
 use crate::pg::Position;
-use crate::view::{FenceReceipt, Server, WatchdogState};
+use crate::view::{FenceReceipt, SLOT_PREFIX, Server, WatchdogState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A standby with more WAL than this to replay is passed over if another one is just as safe, bytes.
@@ -118,7 +118,9 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
     let by_priority = !alike && view.state.settings.sync_mode != SyncMode::Async;
     // Readers of changes go on where there are copies of their slots, and nowhere else.
     let forgets = |node: NodeId| lacks_slots(view, node);
-    let some_forget = round.released.keys().any(|node| forgets(*node));
+    // In async mode this only breaks ties, because it would trade commits for slots.
+    let some_forget =
+        view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| forgets(*node));
     let slow = |node: NodeId| backlog(view, node).is_some_and(|bytes| bytes > LONG_BACKLOG);
     // In async mode, passing a standby over would trade commits for time.
     let some_slow =
@@ -223,10 +225,49 @@ fn backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
     }
 }
 
-/// Whether the primary has logical slots that a node has no copies of.
+/// Whether a promotion of `node` would lose replication slots that another standby has. A standby forgets what it
+/// lacks when it restarts or pledges, so the slots on disk are compared too.
 pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
-    let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
-    pg.is_some_and(|pg| !pg.missing_slots.is_none())
+    let pg = |node: NodeId| view.fresh(node)?.pg.as_ref();
+    let holder = view
+        .state
+        .holder
+        .and_then(|holder| view.reports.reports.get(&holder));
+    let originals = holder
+        .and_then(|(_, report)| report.pg.as_ref())
+        .filter(|pg| view.state.was_granted_with(pg.data))
+        .and_then(|pg| pg.slot_names.as_ref());
+    let copies = |node: NodeId| {
+        let names = pg(node)?.slot_names.as_ref()?.iter();
+        let names = names.filter(|name| !name.starts_with(SLOT_PREFIX));
+        Some(
+            names
+                .filter(|name| originals.is_none_or(|all| all.contains(name)))
+                .count(),
+        )
+    };
+    let standbys = view
+        .state
+        .data_members()
+        .filter(|(other, _)| view.state.holder != Some(*other));
+    let most = standbys.filter_map(|(other, _)| copies(other)).max();
+    pg(node).is_some_and(|pg| !pg.missing_slots.is_none())
+        || copies(node).zip(most).is_some_and(|(own, most)| own < most)
+}
+
+/// A standby that has the slots which `chosen` lacks, and has not told its position yet.
+pub(super) fn awaited_for_slots(view: &CoordinatorView<'_>, round: &Round, chosen: NodeId) -> Option<NodeId> {
+    if view.state.failover_order.is_some() || !lacks_slots(view, chosen) {
+        return None;
+    }
+    view.state.data_members().map(|(node, _)| node).find(|node| {
+        let has_pledged = round
+            .released
+            .get(node)
+            .is_some_and(|release| release.position.is_some());
+        let has_slots = view.data_of(*node).is_some() && !lacks_slots(view, *node);
+        !has_pledged && has_slots && view.state.holder != Some(*node) && willing(view, *node)
+    })
 }
 
 fn fills_up(view: &CoordinatorView<'_>, node: NodeId) -> bool {

@@ -1,9 +1,9 @@
 //! The holder is gone, or was ended: release round, gate, grant.
 
-use super::{ClusterAction, CoordinatorView, Round, candidate, restoring, site, stonith, upgrading};
-use crate::cluster::{Cause, Command, EpochChange, SwitchoverPhase, SyncRule, gate};
+use super::{ClusterAction, CoordinatorView, Round, candidate, stonith};
+use crate::cluster::{Cause, EpochChange, SwitchoverPhase, SyncRule, gate};
 use crate::decide::Decision;
-use crate::ids::NodeId;
+use crate::ids::{Epoch, NodeId};
 use crate::reason::Reason;
 use crate::view::FenceReceipt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,26 +11,58 @@ use std::time::Duration;
 
 /// How long the coordinator waits for the answers of nodes that were well a moment ago, once it could do without them.
 const WAIT_FOR_ANSWERS: Duration = Duration::from_millis(300);
-/// How long the target of a switchover may take to pledge once the old primary has stopped.
+/// How long the target of a switchover, or the only standby with the logical slots, may take to pledge.
 const WAIT_FOR_TARGET: Duration = Duration::from_secs(5);
 /// A node that has reported within this time is counted on for an answer.
 const WELL: Duration = Duration::from_millis(750);
 /// How long after a question without enough answers it asks again.
-pub(super) const ASK_AGAIN: Duration = Duration::from_millis(300);
+const ASK_AGAIN: Duration = Duration::from_millis(300);
 /// How old a voter's word about its promise may be.
 const BOUND_FRESH: Duration = Duration::from_millis(1_000);
 /// After an outage, a suspended primary has this long to resume its lease.
 const FIRST_CHANCE: Duration = Duration::from_millis(500);
 
-/// What is wrong with the holder.
-enum Trouble {
-    /// It proved that its server has ended.
-    Receipt(FenceReceipt),
-    /// A majority of the voters is bound to it no longer.
-    LeaseOver,
+/// Whether the holder's epoch has ended.
+pub(super) enum Assessment<'a> {
+    Serving,
+    /// The decision asks the voters.
+    Unknown(Decision<ClusterAction>),
+    Ended(EndedEpoch<'a>),
 }
 
-pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decision<ClusterAction>> {
+/// The holder has proved that its server has ended, or a majority of the voters is no longer bound to it.
+pub(super) struct EndedEpoch<'a> {
+    pub holder: NodeId,
+    pub round: Option<&'a Round>,
+    next: Epoch,
+    receipt: Option<FenceReceipt>,
+}
+
+impl EndedEpoch<'_> {
+    /// Asks every member for a pledge.
+    pub fn ask(&self, rule: &str) -> Decision<ClusterAction> {
+        let wait_for = self
+            .receipt
+            .and_then(|receipt| receipt.clean_end)
+            .map(|end| end.lsn);
+        let action = ClusterAction::AskRelease {
+            epoch: self.next,
+            receipt: self.receipt,
+            wait_for,
+        };
+        Decision::act(rule, action)
+    }
+
+    /// Repeats the question of `round` when it is time.
+    pub fn ask_again(&self, view: &CoordinatorView<'_>, round: &Round) -> Decision<ClusterAction> {
+        if view.now.since(round.asked) >= ASK_AGAIN {
+            return self.ask("ask-release-again");
+        }
+        Decision::rest("wait-for-pledges").again(round.asked.plus(ASK_AGAIN), "ask for pledges again")
+    }
+}
+
+pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Assessment<'a> {
     let next = view.state.epoch.next();
     // The receipt of an agent's former life says nothing once its next one holds the lease.
     let receipt = view
@@ -44,57 +76,39 @@ pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decis
         let released: BTreeSet<NodeId> = round.released.keys().copied().collect();
         receipt.is_some() || view.state.voters.majority(&released) || !holder_is_well(view, holder)
     });
-    let trouble = match (receipt, round) {
-        (Some(receipt), _) => Trouble::Receipt(receipt),
-        (None, Some(_)) => Trouble::LeaseOver,
+    if receipt.is_none() && round.is_none() {
         // A new holder needs a moment for its first renewal; until then nobody is bound to it.
-        (None, None) if epoch_is_young(view) => return None,
-        (None, None) if lease_over(view) => Trouble::LeaseOver,
-        (None, None) => return ask_if_silent(view),
-    };
-    if view.state.restores.running.is_none()
-        && view.state.following.is_none()
-        && view.state.stands_still().is_none()
-        && let Some(decision) = hold_back(view, &trouble)
-    {
-        return Some(decision);
-    }
-    let name = view.name(holder);
-    let why = match trouble {
-        Trouble::Receipt(FenceReceipt {
-            clean_end: Some(end), ..
-        }) => {
-            format!("{name} was shut down cleanly at {end}")
+        if epoch_is_young(view) {
+            return Assessment::Serving;
         }
-        Trouble::Receipt(_) => format!("PostgreSQL on node \"{name}\" was stopped"),
-        Trouble::LeaseOver => format!("the lease of node \"{name}\" expired"),
-    };
-    let ask = |rule: &str| {
-        let wait_for = receipt.and_then(|receipt| receipt.clean_end).map(|end| end.lsn);
-        Decision::act(
-            rule,
-            ClusterAction::AskRelease {
-                epoch: next,
-                receipt,
-                wait_for,
-            },
-        )
-    };
-    if let Some(running) = &view.state.restores.running {
-        return Some(restoring::decide(view, holder, running, round, ask));
+        if !lease_over(view) {
+            return ask_if_silent(view).map_or(Assessment::Serving, Assessment::Unknown);
+        }
     }
-    if view.state.following.is_some() {
-        let stopped = |released| site::stopped(view, released);
-        return Some(restoring::end_the_epoch(view, round, ask, stopped));
+    Assessment::Ended(EndedEpoch {
+        holder,
+        round,
+        next,
+        receipt,
+    })
+}
+
+/// Promotes a new primary.
+pub(super) fn replace(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Decision<ClusterAction> {
+    if let Some(decision) = hold_back(view, ended) {
+        return decision;
     }
-    if let Some(phase) = view.state.stands_still() {
-        return Some(upgrading::decide(view, holder, phase, round, ask));
-    }
-    let decision = match round {
-        None => ask("begin-release"),
-        Some(round) => grant_or_wait(view, round, &why, ask),
+    let name = view.name(ended.holder);
+    let why = match ended.receipt.map(|receipt| receipt.clean_end) {
+        Some(Some(end)) => format!("{name} was shut down cleanly at {end}"),
+        Some(None) => format!("PostgreSQL on node \"{name}\" was stopped"),
+        None => format!("the lease of node \"{name}\" expired"),
     };
-    Some(stonith::beside(view, holder, round, decision))
+    let decision = match ended.round {
+        None => ended.ask("begin-release"),
+        Some(round) => grant_or_wait(view, round, &why, |rule| ended.ask(rule)),
+    };
+    stonith::beside(view, ended.holder, ended.round, decision)
 }
 
 fn grant_or_wait(
@@ -127,9 +141,6 @@ fn grant_or_wait(
     };
     let gates = gate::check(&view.state, &change);
     if !gate::is_open(&gates) {
-        if let Some(decision) = drop_hopeless_order(view, round, &gates) {
-            return decision;
-        }
         let decision = if waited >= ASK_AGAIN {
             ask("ask-release-again")
         } else {
@@ -159,11 +170,13 @@ fn grant_or_wait(
             .get(node)
             .is_some_and(|release| release.position.is_some())
     };
-    if candidate::returning(view).is_some_and(|node| !has_position(&node)) {
+    let awaits_slots = view.now.since(round.started) < WAIT_FOR_TARGET
+        && candidate::awaited_for_slots(view, round, change.to).is_some();
+    if awaits_slots || candidate::returning(view).is_some_and(|node| !has_position(&node)) {
         let decision = if waited >= ASK_AGAIN {
             ask("ask-release-again")
         } else {
-            Decision::rest("wait-for-the-former-primary")
+            Decision::rest("wait-for-the-logical-slots")
         };
         return decision.again(again, "ask for pledges again");
     }
@@ -225,41 +238,6 @@ fn wait_for_target(
     }
     let again = round.asked.plus(ASK_AGAIN);
     Some(Decision::wait("wait-for-the-target", reason).again(again, "ask the target again"))
-}
-
-/// An order that its gate does not let through must not keep the cluster without a primary for ever: after the deadline
-/// of a switchover it is dropped, and whoever can be promoted is.
-fn drop_hopeless_order(
-    view: &CoordinatorView<'_>,
-    round: &Round,
-    gates: &[Reason],
-) -> Option<Decision<ClusterAction>> {
-    let order = view.state.failover_order.as_ref()?;
-    let deadline = Duration::from_millis(view.state.settings.switchover_deadline_ms);
-    if view.now.since(round.started) < deadline {
-        return None;
-    }
-    let shut: Vec<&str> = gates
-        .iter()
-        .filter(|gate| !gate.open)
-        .map(|gate| gate.found.as_str())
-        .collect();
-    let why = format!(
-        "could not promote node \"{}\" within {} s: {}",
-        view.name(order.to),
-        deadline.as_secs(),
-        shut.join("; ")
-    );
-    let command = Command::DropFailoverOrder {
-        request: order.request.clone(),
-        why,
-        at: view.wall,
-    };
-    let decision = Decision::act("failover-order-dropped", ClusterAction::Propose(command));
-    Some(Decision {
-        reasons: gates.to_vec(),
-        ..decision
-    })
 }
 
 fn epoch_is_young(view: &CoordinatorView<'_>) -> bool {
@@ -331,7 +309,7 @@ fn ask_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> 
 }
 
 /// Reasons to leave things as they are although the holder is in trouble.
-fn hold_back(view: &CoordinatorView<'_>, trouble: &Trouble) -> Option<Decision<ClusterAction>> {
+fn hold_back(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decision<ClusterAction>> {
     let by_hand = view.state.failover_order.is_some() || view.state.switchover.is_some();
     if let Some(pause) = &view.state.pause
         && !by_hand
@@ -343,7 +321,7 @@ fn hold_back(view: &CoordinatorView<'_>, trouble: &Trouble) -> Option<Decision<C
         );
         return Some(Decision::wait("paused", reason));
     }
-    if by_hand || matches!(trouble, Trouble::Receipt(_)) || view.state.promotion.is_none() {
+    if by_hand || ended.receipt.is_some() || view.state.promotion.is_none() {
         return None;
     }
     let since = view.memory.epoch_since?;

@@ -8,18 +8,13 @@ mod failover;
 mod heard;
 mod level;
 mod pauses;
-mod planned;
 mod procedures;
-mod restarts;
-mod restoring;
 mod site;
 mod stonith;
-mod switchover;
-mod upgrading;
 
 pub use duties::is_heard_of;
 pub use heard::Word;
-pub use switchover::switchover_checks;
+pub use procedures::switchover_checks;
 
 use super::Decision;
 use crate::cluster::{ClusterState, Command, DutyKind, EpochChange, Release};
@@ -27,7 +22,9 @@ use crate::ids::{DataId, Epoch, NodeId};
 use crate::pg::Lsn;
 use crate::reason::Reason;
 use crate::time::{MonoTime, WallTime};
-use crate::view::{ClusterView, FenceReceipt, NodeReport};
+use crate::view::{ClusterView, FenceReceipt, NodeReport, Server};
+use failover::Assessment;
+use procedures::{Primary, Runner};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -133,6 +130,9 @@ pub enum ClusterAction {
 /// A report older than this says nothing about the present.
 pub const FRESH: Duration = Duration::from_millis(3_000);
 
+/// A procedure fails if a node that it needs has not reported for this long.
+const NODE_LOST_AFTER: Duration = Duration::from_secs(300);
+
 /// The rule by which nothing has to be done for a cluster with a primary.
 pub const HOLDER_IS_WELL: &str = "holder-is-well";
 
@@ -145,37 +145,36 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     if let Some(decision) = pauses::decide(view) {
         return decision;
     }
-    match view.state.holder {
-        None => level::raise(view)
-            .or_else(|| procedures::decide(view))
+    let Some(holder) = view.state.holder else {
+        let mut runner = Runner::new(view, Primary::None);
+        let decision = level::raise(view)
+            .or_else(|| runner.advance())
+            .or_else(|| runner.control())
             .or_else(|| site::decide(view))
-            .unwrap_or_else(|| creation::decide(view)),
-        Some(holder) => {
-            if let Some(decision) = failover::decide(view, holder) {
-                return decision;
-            }
-            if view.state.restores.running.is_some() {
-                return restoring::until_stopped(view, holder);
-            }
-            if view.state.following.is_some() {
-                return site::until_stopped(view, holder);
-            }
-            if view.state.stands_still().is_some() {
-                return upgrading::until_stopped(view, holder);
-            }
-            if let Some(decision) = switchover::decide(view, holder) {
-                return decision;
-            }
-            let mut decision = failover::mend_stray_pledge(view, holder)
+            .unwrap_or_else(|| creation::decide(view));
+        return runner.finish(decision);
+    };
+    match failover::assess(view, holder) {
+        Assessment::Unknown(decision) => decision,
+        Assessment::Ended(ended) => {
+            let mut runner = Runner::new(view, Primary::Ended(&ended));
+            let decision = runner
+                .control()
+                .unwrap_or_else(|| failover::replace(view, &ended));
+            runner.finish(decision)
+        }
+        Assessment::Serving => {
+            let mut runner = Runner::new(view, Primary::Serving(holder));
+            let decision = runner
+                .control()
+                .or_else(|| failover::mend_stray_pledge(view, holder))
                 .or_else(|| level::raise(view))
                 .or_else(|| level::name_the_data(view, holder))
-                .or_else(|| procedures::decide(view))
-                .or_else(|| planned::decide(view))
-                .or_else(|| restarts::decide(view, holder))
+                .or_else(|| runner.advance())
+                .or_else(|| procedures::scheduled_restart(view, holder))
                 .or_else(|| duties::decide(view))
                 .unwrap_or_else(|| Decision::rest(HOLDER_IS_WELL));
-            decision.reasons.extend(restarts::in_the_way(view, holder));
-            decision
+            runner.finish(decision)
         }
     }
 }
@@ -187,6 +186,22 @@ impl CoordinatorView<'_> {
 
     fn name(&self, node: NodeId) -> String {
         self.state.name_of(node)
+    }
+
+    fn is_lost(&self, node: NodeId) -> bool {
+        let last_report = self.reports.reports.get(&node).map(|(at, _)| *at);
+        let silent_since = last_report.max(self.memory.epoch_since);
+        silent_since.is_some_and(|since| self.now.since(since) > NODE_LOST_AFTER)
+    }
+
+    /// By the node's own report: the primary may not have noticed yet that the old connection is gone.
+    fn streams(&self, node: NodeId) -> bool {
+        let pg = self.fresh(node).and_then(|report| report.pg.as_ref());
+        let receiver = pg.and_then(|pg| match &pg.server {
+            Server::Standby(standby) => standby.receiver.as_ref(),
+            _ => None,
+        });
+        receiver.is_some_and(|receiver| receiver.streaming)
     }
 
     /// The data directory that a node has, by its last word.

@@ -1,31 +1,18 @@
-//! A cluster that follows another site: who streams from there, and how it takes over.
+//! Which node of a standby cluster streams from the source cluster.
 
-use super::{ClusterAction, CoordinatorView, creation};
-use crate::cluster::{Command, SiteAct, SitePhase};
+use super::{ClusterAction, CoordinatorView};
+use crate::cluster::{Command, Following, SiteAct};
 use crate::decide::Decision;
 use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::reason::Reason;
 use crate::view::{PgObservation, Server, StandbyView};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
-const ID: &str = "no-other-site-is-followed";
+/// How long a new standby cluster waits for a node that may have data, in milliseconds.
+const DATA_AWAITED_MS: u64 = 30_000;
 
-/// The cluster's own primary has not ended yet.
-pub(super) fn until_stopped(view: &CoordinatorView<'_>, holder: NodeId) -> Decision<ClusterAction> {
-    let reason = Reason::shut(
-        ID,
-        format!(
-            "primary \"{}\" is shutting down so that this cluster can become a standby cluster",
-            view.name(holder)
-        ),
-        "Wait for the last session to end or the lease to expire.",
-    );
-    Decision::wait("site-stopping", reason)
-}
-
-fn command(view: &CoordinatorView<'_>, act: SiteAct) -> Command {
+pub(super) fn command(view: &CoordinatorView<'_>, act: SiteAct) -> Command {
     Command::Site {
         request: None,
         act,
@@ -33,48 +20,49 @@ fn command(view: &CoordinatorView<'_>, act: SiteAct) -> Command {
     }
 }
 
-/// What is committed when nobody can write here any more: from then on the servers may be standbys of another cluster.
-pub(super) fn stopped(view: &CoordinatorView<'_>, released: BTreeSet<NodeId>) -> Command {
-    let epoch = view.state.epoch;
-    command(view, SiteAct::Stopped { epoch, released })
-}
-
-/// For a cluster without a holder; `None` where it follows nobody.
+/// `None` unless this is a standby cluster.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let following = view.state.following.as_ref()?;
-    let takes_over = following.phase == SitePhase::TakingOver;
-    let lead = match takes_over {
-        true => furthest(view),
-        false => leader(view),
-    };
-    let Some(lead) = lead.or(view.state.creator) else {
+    let best = leader(view).filter(|node| !may_find_data(view, following, *node));
+    Some(match appoint(view, best) {
+        Ok(_) => Decision::rest("follows-the-other-site"),
+        Err(decision) => *decision,
+    })
+}
+
+/// The lead node, once that is `best`. Until then, what to do about it.
+pub(super) fn appoint(
+    view: &CoordinatorView<'_>,
+    best: Option<NodeId>,
+) -> Result<NodeId, Box<Decision<ClusterAction>>> {
+    let Some(lead) = best.or(view.state.creator) else {
         let reason = Reason::shut(
             "data-nodes-reported",
-            "no data node has reported",
+            "waiting for the data nodes to report",
             "Start the agents on the data nodes.",
         );
-        return Some(Decision::wait("wait-for-data-nodes", reason));
+        return Err(Box::new(Decision::wait("wait-for-data-nodes", reason)));
     };
     if view.state.creator != Some(lead) {
         let command = command(view, SiteAct::Lead { node: lead });
-        return Some(Decision::act("lead-the-site", ClusterAction::Propose(command)));
+        return Err(Box::new(Decision::act(
+            "lead-the-site",
+            ClusterAction::Propose(command),
+        )));
     }
-    if !takes_over {
-        return Some(Decision::rest("follows-the-other-site"));
-    }
-    let receives = standby(view, lead).is_some_and(|standby| standby.upstream.is_some());
-    if receives {
-        let reason = Reason::shut(
-            ID,
-            format!(
-                "node \"{}\" is still receiving WAL from the source cluster",
-                view.name(lead)
-            ),
-            "No action is needed. The node disconnects shortly.",
-        );
-        return Some(Decision::wait("wait-for-the-end-of-the-stream", reason));
-    }
-    Some(creation::grant(view, lead))
+    Ok(lead)
+}
+
+/// Whether `best` would copy the source cluster although a node that has not reported yet may hold a restored backup.
+fn may_find_data(view: &CoordinatorView<'_>, following: &Following, best: NodeId) -> bool {
+    let is_empty = server(view, best).is_some_and(|pg| pg.control.is_none());
+    let is_new = view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_AWAITED_MS;
+    is_empty
+        && is_new
+        && view
+            .state
+            .data_members()
+            .any(|(node, _)| server(view, node).is_none())
 }
 
 fn server<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a PgObservation> {
@@ -83,7 +71,7 @@ fn server<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a PgObser
         .and_then(|report| report.pg.as_ref())
 }
 
-fn standby<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a StandbyView> {
+pub(super) fn standby<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a StandbyView> {
     match &server(view, node)?.server {
         Server::Standby(standby) => Some(standby),
         _ => None,
@@ -117,7 +105,7 @@ fn leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
 }
 
 /// Who has most of what was received. Without its leader a site may have it on another node.
-fn furthest(view: &CoordinatorView<'_>) -> Option<NodeId> {
+pub(super) fn furthest(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let state = &view.state;
     let candidates = fit(view).filter(|node| state.held_back(*node).is_none());
     let there = candidates.filter_map(|node| {

@@ -76,7 +76,7 @@ fn run(view: &NodeView<'_>, lead: NodeId, outside: &Upstream, conf: Conf) -> Dec
         Server::Standby(standby) => stream(view, lead, outside, standby),
         // Somebody has promoted it by hand. What was written is found when it is compared with the other site.
         Server::Primary(_) => Decision::act("writable-without-the-epoch", NodeAction::Stop),
-        Server::Starting => Decision::rest("server-starting"),
+        Server::Starting => recover(view, &conf),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
             Reason::shut(
@@ -86,6 +86,26 @@ fn run(view: &NodeView<'_>, lead: NodeId, outside: &Upstream, conf: Conf) -> Dec
             ),
         ),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::rest("server-not-free"),
+    }
+}
+
+/// A server that is not consistent yet can change its upstream only by a restart.
+fn recover(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
+    let Some(found) = &view.pg.not_streaming else {
+        return Decision::rest("server-starting");
+    };
+    let reason = Reason::shut(
+        "server-has-replayed",
+        "recovery has not reached a consistent state",
+        "Wait for replay to finish. It may need WAL from the primary of the source cluster.",
+    );
+    let is_outdated = view
+        .conf
+        .as_ref()
+        .is_some_and(|conf| conf.upstream != wanted.upstream);
+    match is_outdated && wanted.upstream.is_some() && found.answer.is_some() {
+        true => Decision::act("restart-to-stream", NodeAction::Stop).because(reason),
+        false => Decision::wait("server-replays", reason),
     }
 }
 

@@ -1,9 +1,12 @@
-//! A planned change of primary, up to the point where the old primary has shut down; from there on it is the one
-//! promotion path of [`super::failover`].
+//! A planned change of primary, until the old primary has shut down. The failover rules then promote the target.
 
-use super::{ClusterAction, CoordinatorView};
-use crate::cluster::{ClusterState, Command, SwitchoverPhase, SyncMode};
+use super::step::{Step, Wait};
+use crate::cluster::{
+    ClusterState, Command, Switchover, SwitchoverPhase, SyncMode, Unfit, choose_target, fit_for_switchover,
+    keeps_all_slots,
+};
 use crate::decide::Decision;
+use crate::decide::cluster::{ClusterAction, CoordinatorView, FRESH};
 use crate::ids::NodeId;
 use crate::reason::Reason;
 use crate::time::MonoTime;
@@ -15,16 +18,9 @@ use std::time::Duration;
 /// The target may be this much behind when the old primary is told to stop, bytes.
 const LAG_ALLOWED: u64 = 16 << 20;
 
-pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decision<ClusterAction>> {
-    let running = view.state.switchover.as_ref()?;
-    let deadline = Duration::from_millis(view.state.settings.switchover_deadline_ms);
-    let since = view.memory.switchover_since.unwrap_or(view.now);
-    let late = view.now.since(since) >= deadline;
+pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switchover) -> Step {
     if running.epoch != view.state.epoch {
-        return Some(end(
-            view,
-            "the epoch in which the switchover was requested has ended",
-        ));
+        return Step::Fail("the epoch in which the switchover was requested has ended".to_owned());
     }
     if running.phase == SwitchoverPhase::Stopping {
         let reason = Reason::shut(
@@ -33,75 +29,54 @@ pub(super) fn decide(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decis
             "Wait for the last session to end. Run \"pgctl explain\" on the primary to list the \
              blocking sessions.",
         );
-        return Some(Decision::wait("switchover-stopping", reason));
+        return Step::Wait(Wait::working(Decision::wait("switchover-stopping", reason)));
     }
-    let mut reasons = switchover_checks(&view.state, &view.reports, view.now, holder, running.to);
-    if reasons.iter().all(|reason| reason.open) {
-        let prepared = view
-            .fresh(holder)
-            .is_some_and(|report| report.prepared_for.as_ref() == Some(&running.request));
-        if prepared {
-            let command = Command::StopForSwitchover {
-                request: running.request.clone(),
-                at: view.wall,
-            };
-            let decision = Decision::act("switchover-stop", ClusterAction::Propose(command));
-            return Some(Decision { reasons, ..decision });
-        }
+    let reasons = switchover_checks(&view.state, &view.reports, view.now, holder, running.to);
+    let report = view.fresh(holder);
+    let prepared = report.is_some_and(|report| report.prepared_for.as_ref() == Some(&running.request));
+    if prepared && reasons.iter().all(|reason| reason.open) {
+        let command = Command::StopForSwitchover {
+            request: running.request.clone(),
+            at: view.wall,
+        };
+        let decision = Decision::act("switchover-stop", ClusterAction::Propose(command));
+        return Step::Act(Decision { reasons, ..decision });
     }
-    let preparation = view.fresh(holder).and_then(|report| report.preparation.as_ref());
+    let mut wait = Wait::blocked(Decision {
+        reasons,
+        ..Decision::rest("switchover-preparing")
+    });
+    // The primary limits its own preparation.
+    let preparation = report.and_then(|report| report.preparation.as_ref());
     if let Some(preparation) = preparation.filter(|preparation| preparation.request == running.request) {
-        reasons.push(Reason::shut(
+        wait.decision.reasons.push(Reason::shut(
             "switchover-is-quick",
             &preparation.obstacle,
             "Wait. The primary continues to serve clients.",
         ));
-        return Some(Decision {
-            reasons,
-            ..Decision::rest("switchover-preparing")
-        });
+        return Step::Wait(wait);
     }
-    if late {
-        let shut: Vec<String> = reasons
-            .iter()
-            .filter(|reason| !reason.open)
-            .map(|r| r.found.clone())
-            .collect();
-        let what = if shut.is_empty() {
-            "the checkpoint on the primary did not finish".to_owned()
-        } else {
-            shut.join("; ")
-        };
-        return Some(end(
-            view,
-            &format!(
-                "not ready within {} s: {what}; the primary is unchanged",
-                deadline.as_secs()
-            ),
-        ));
-    }
-    let decision = Decision {
-        reasons,
-        ..Decision::rest("switchover-preparing")
-    };
-    Some(decision.again(since.plus(deadline), "abort the switchover"))
+    let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
+    let failure = format!(
+        "not ready within {} s: {}; the primary is unchanged",
+        limit.as_secs(),
+        wait.obstacle("the checkpoint on the primary did not finish")
+    );
+    let since = view.memory.switchover_since.unwrap_or(view.now);
+    Step::Wait(wait.until(since.plus(limit), failure))
 }
 
-fn end(view: &CoordinatorView<'_>, why: &str) -> Decision<ClusterAction> {
-    let request = view
-        .state
-        .switchover
-        .as_ref()
-        .map(|running| running.request.clone())
-        .unwrap_or_default();
-    Decision::act(
-        "switchover-aborted",
-        ClusterAction::Propose(Command::EndSwitchover {
-            request,
-            why: why.to_owned(),
-            at: view.wall,
-        }),
-    )
+/// The node `wanted`, or else the best standby, if it can take over.
+pub(super) fn target(view: &CoordinatorView<'_>, wanted: Option<NodeId>) -> Result<NodeId, Unfit> {
+    let age = |node| {
+        let (at, _) = view.reports.reports.get(&node)?;
+        Some(view.now.since(*at))
+    };
+    let to = match wanted {
+        Some(to) => fit_for_switchover(&view.state, &view.reports, age, to).map(|_| to),
+        None => choose_target(&view.state, &view.reports, age),
+    }?;
+    keeps_all_slots(&view.state, &view.reports, to).map(|()| to)
 }
 
 /// The state and the reports, as any node has them.
@@ -113,9 +88,7 @@ struct Known<'a> {
 
 impl Known<'_> {
     fn fresh(&self, node: NodeId) -> Option<&NodeReport> {
-        self.reports
-            .fresh(node, self.now, super::FRESH)
-            .map(|report| &**report)
+        self.reports.fresh(node, self.now, FRESH).map(|report| &**report)
     }
 
     fn name(&self, node: NodeId) -> String {

@@ -1,41 +1,34 @@
-//! While `pg_upgrade` makes another version's cluster out of this one: the old epoch is ended, and no other one is granted.
+//! Keeps the cluster stopped while `pg_upgrade` converts it: the old epoch ends, and no other one is granted.
 
-use super::{ClusterAction, CoordinatorView, Round, restoring};
+use super::shutdown::{self, Shutdown};
+use super::step::{Step, Wait};
 use crate::cluster::{Command, UpgradeAct, UpgradePhase};
 use crate::decide::Decision;
+use crate::decide::cluster::CoordinatorView;
+use crate::decide::cluster::failover::EndedEpoch;
 use crate::ids::NodeId;
 use crate::reason::Reason;
 use std::time::Duration;
 
 const ID: &str = "no-upgrade-in-the-way";
-/// For so long nothing may be heard of the node that converts, before clients go back to the old version on another one.
+/// If the converting node is silent for this long, clients return to the old version on another node.
 const SILENT: Duration = Duration::from_secs(30);
 
-/// The primary has not ended yet.
-pub(super) fn until_stopped(view: &CoordinatorView<'_>, holder: NodeId) -> Decision<ClusterAction> {
-    let reason = Reason::shut(
-        ID,
-        format!(
-            "primary \"{}\" is shutting down for a major upgrade",
-            view.name(holder)
-        ),
-        "Wait for the last session to end or the lease to expire. To cancel without changes, run \
-         \"pgctl upgrade abort\".",
-    );
-    Decision::wait("upgrade-stopping", reason)
+pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
+    let shutdown = Shutdown {
+        rule: "upgrade-stopping",
+        reason: ID,
+        purpose: "for a major upgrade",
+        cancel: "pgctl upgrade abort",
+    };
+    shutdown.wait(view, holder)
 }
 
-/// The primary has ended, or its lease is over.
-pub(super) fn decide(
-    view: &CoordinatorView<'_>,
-    holder: NodeId,
-    phase: UpgradePhase,
-    round: Option<&Round>,
-    ask: impl Fn(&str) -> Decision<ClusterAction>,
-) -> Decision<ClusterAction> {
+pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: UpgradePhase) -> Step {
     let Some(upgrade) = &view.state.upgrade else {
-        return Decision::rest("no-upgrade");
+        return Step::Act(Decision::rest("no-upgrade"));
     };
+    let holder = ended.holder;
     let command = |act: UpgradeAct| Command::Upgrade {
         request: None,
         act: Box::new(act),
@@ -43,7 +36,7 @@ pub(super) fn decide(
     };
     let (found, next) = match phase {
         UpgradePhase::Stopping => {
-            return restoring::end_the_epoch(view, round, ask, |released| {
+            return shutdown::confirm(view, ended, |released| {
                 command(UpgradeAct::Stopped {
                     id: upgrade.id.clone(),
                     released,
@@ -57,7 +50,7 @@ pub(super) fn decide(
                 turn: view.state.clients.turn,
                 phase: UpgradePhase::Building,
             };
-            return Decision::act("converter-is-silent", ClusterAction::Propose(command(act)));
+            return Step::propose("converter-is-silent", command(act));
         }
         UpgradePhase::Converting => (
             format!("pg_upgrade is running on node \"{}\"", view.name(holder)),
@@ -77,7 +70,10 @@ pub(super) fn decide(
              since the upgrade.",
         ),
     };
-    Decision::wait("upgrade-under-way", Reason::shut(ID, found, next))
+    Step::Wait(Wait::working(Decision::wait(
+        "upgrade-under-way",
+        Reason::shut(ID, found, next),
+    )))
 }
 
 /// A coordinator that has just begun has not heard of anybody yet.

@@ -1,0 +1,201 @@
+//! The procedures that the coordinator executes. Each kind has a pure step function, and [`Runner`] does the rest.
+//!
+//! No step function grants an epoch on its own terms: every grant passes the promotion gate.
+
+mod manual_failover;
+mod password_rotation;
+mod pg_upgrade;
+mod reinit;
+mod restart;
+mod restore;
+mod runner;
+mod scheduled_switchover;
+mod shutdown;
+mod site;
+mod step;
+mod switchover;
+
+pub(super) use restart::by_schedule as scheduled_restart;
+pub(super) use runner::Runner;
+pub use switchover::switchover_checks;
+
+use super::CoordinatorView;
+use super::failover::EndedEpoch;
+use crate::cluster::{
+    ClusterState, Command, FailoverOrder, InPlaceRestore, PlannedSwitchover, ProcedureAct, ProcedureKey,
+    ProcedureKind, ProcedureRecord, Reinit, RestartAct, RestartOrder, SitePhase, Switchover, UpgradePhase,
+};
+use crate::ids::{NodeId, RequestId};
+use crate::time::WallTime;
+use step::Step;
+
+/// What the coordinator knows about the primary.
+#[derive(Clone, Copy)]
+pub(super) enum Primary<'a> {
+    /// The cluster is bootstrapping, or is a standby cluster.
+    None,
+    Serving(NodeId),
+    Ended(&'a EndedEpoch<'a>),
+}
+
+/// A procedure in progress, with its part of the replicated state.
+#[derive(Clone, Copy)]
+enum Procedure<'a> {
+    Restore(&'a InPlaceRestore),
+    SiteFollow,
+    SitePromote,
+    /// The part of an upgrade with `pg_upgrade` during which the cluster is stopped.
+    PgUpgrade(UpgradePhase),
+    Switchover(&'a Switchover),
+    ManualFailover(&'a FailoverOrder),
+    ScheduledSwitchover(&'a PlannedSwitchover),
+    Restart(&'a RestartOrder),
+    Reinit(NodeId, &'a Reinit),
+    PasswordRotation(&'a ProcedureRecord),
+}
+
+impl<'a> Procedure<'a> {
+    /// The procedure that has stopped the cluster on an operator's request, so that no failover must restart it.
+    fn stopping(state: &'a ClusterState) -> Option<Procedure<'a>> {
+        let restore = state.restores.running.as_ref().map(Procedure::Restore);
+        restore
+            .or_else(|| state.following.as_ref().map(|_| Procedure::SiteFollow))
+            .or_else(|| state.stands_still().map(Procedure::PgUpgrade))
+    }
+
+    /// The procedure that is changing or stopping the primary.
+    fn in_control(state: &'a ClusterState, primary: Primary<'_>) -> Option<Procedure<'a>> {
+        match primary {
+            Primary::None => {
+                let following = state.following.as_ref()?;
+                (following.phase == SitePhase::TakingOver).then_some(Procedure::SitePromote)
+            }
+            Primary::Serving(_) => {
+                Procedure::stopping(state).or_else(|| state.switchover.as_ref().map(Procedure::Switchover))
+            }
+            // A switchover has no step left: the failover rules promote its target.
+            Primary::Ended(_) => Procedure::stopping(state)
+                .or_else(|| state.failover_order.as_ref().map(Procedure::ManualFailover)),
+        }
+    }
+
+    /// The procedures that leave the primary running, in order of precedence.
+    fn others(state: &'a ClusterState) -> impl Iterator<Item = Procedure<'a>> {
+        let reinits = state.procedures.reinits.iter();
+        reinits
+            .map(|(node, reinit)| Procedure::Reinit(*node, reinit))
+            .chain(
+                state
+                    .procedures
+                    .rotation_record()
+                    .map(Procedure::PasswordRotation),
+            )
+            .chain(
+                state
+                    .planned_switchover
+                    .as_ref()
+                    .map(Procedure::ScheduledSwitchover),
+            )
+            .chain(state.restart.as_ref().map(Procedure::Restart))
+    }
+
+    /// The record whose error the coordinator maintains.
+    fn key(self) -> Option<ProcedureKey> {
+        let (kind, request) = match self {
+            Procedure::Restore(restore) => (ProcedureKind::Restore, restore.id.clone()),
+            Procedure::SiteFollow => (ProcedureKind::SiteFollow, RequestId::default()),
+            Procedure::SitePromote => (ProcedureKind::SitePromote, RequestId::default()),
+            // The converting node records the errors of an upgrade.
+            Procedure::PgUpgrade(_) => return None,
+            Procedure::Switchover(running) => (ProcedureKind::Switchover, running.request.clone()),
+            Procedure::ManualFailover(order) => (ProcedureKind::ManualFailover, order.request.clone()),
+            Procedure::ScheduledSwitchover(planned) => (ProcedureKind::Switchover, planned.becomes()),
+            Procedure::Restart(order) => (ProcedureKind::Restart, order.request.clone()),
+            Procedure::Reinit(_, reinit) => return Some(reinit.key()),
+            Procedure::PasswordRotation(record) => return Some(record.key.clone()),
+        };
+        Some(ProcedureKey::new(kind, &request))
+    }
+
+    fn step(self, view: &CoordinatorView<'_>, primary: Primary<'_>) -> Step {
+        match (self, primary) {
+            (Procedure::Restore(running), Primary::Ended(ended)) => restore::step(view, ended, running),
+            (Procedure::SiteFollow, Primary::Ended(ended)) => site::follow(view, ended),
+            (Procedure::PgUpgrade(phase), Primary::Ended(ended)) => pg_upgrade::step(view, ended, phase),
+            (Procedure::ManualFailover(order), Primary::Ended(ended)) => {
+                manual_failover::step(view, ended, order)
+            }
+            (Procedure::Restore(_), Primary::Serving(holder)) => restore::stopping(view, holder),
+            (Procedure::SiteFollow, Primary::Serving(holder)) => site::stopping(view, holder),
+            (Procedure::PgUpgrade(_), Primary::Serving(holder)) => pg_upgrade::stopping(view, holder),
+            (Procedure::Switchover(running), Primary::Serving(holder)) => {
+                switchover::step(view, holder, running)
+            }
+            (Procedure::ScheduledSwitchover(planned), Primary::Serving(holder)) => {
+                scheduled_switchover::step(view, holder, planned)
+            }
+            (Procedure::Restart(order), Primary::Serving(holder)) => restart::step(view, holder, order),
+            (Procedure::SitePromote, Primary::None) => site::promote(view),
+            (Procedure::Reinit(node, reinit), _) => reinit::step(view, node, reinit),
+            (Procedure::PasswordRotation(record), _) => password_rotation::step(view, record),
+            (
+                Procedure::Restore(_)
+                | Procedure::SiteFollow
+                | Procedure::SitePromote
+                | Procedure::PgUpgrade(_)
+                | Procedure::Switchover(_)
+                | Procedure::ManualFailover(_)
+                | Procedure::ScheduledSwitchover(_)
+                | Procedure::Restart(_),
+                _,
+            ) => Step::Idle,
+        }
+    }
+
+    /// The rule and the command that end the procedure as failed. `None` if only an operator may end it.
+    fn failure(self, why: String, at: WallTime) -> Option<(&'static str, Command)> {
+        Some(match self {
+            Procedure::Switchover(running) => {
+                let request = running.request.clone();
+                ("switchover-aborted", Command::EndSwitchover { request, why, at })
+            }
+            Procedure::ManualFailover(order) => {
+                let request = order.request.clone();
+                (
+                    "failover-order-dropped",
+                    Command::DropFailoverOrder { request, why, at },
+                )
+            }
+            Procedure::ScheduledSwitchover(_) => {
+                let command = Command::PlanSwitchover {
+                    request: None,
+                    planned: None,
+                    why,
+                    at,
+                };
+                ("drop-planned-switchover", command)
+            }
+            Procedure::Restart(_) => ("restart-given-up", restart::command(RestartAct::End { why }, at)),
+            Procedure::Reinit(..) | Procedure::PasswordRotation(_) => end(self.key()?, Some(why), at),
+            Procedure::Restore(_)
+            | Procedure::SiteFollow
+            | Procedure::SitePromote
+            | Procedure::PgUpgrade(_) => {
+                return None;
+            }
+        })
+    }
+}
+
+fn command(act: ProcedureAct, at: WallTime) -> Command {
+    Command::Procedure {
+        request: None,
+        act: Box::new(act),
+        at,
+    }
+}
+
+/// Ends a reinitialization or a password rotation.
+fn end(key: ProcedureKey, failure: Option<String>, at: WallTime) -> (&'static str, Command) {
+    ("end-procedure", command(ProcedureAct::End { key, failure }, at))
+}

@@ -1,0 +1,39 @@
+//! Waits until a standby has replaced its data directory and is streaming.
+
+use super::step::{Step, Wait};
+use crate::cluster::{PRIMARY_CHANGED, Reinit, ReinitPhase};
+use crate::decide::Decision;
+use crate::decide::cluster::CoordinatorView;
+use crate::ids::NodeId;
+use std::time::Duration;
+
+/// How long a node may take to start a reinitialization.
+const START_WITHIN: Duration = Duration::from_secs(120);
+
+pub(super) fn step(view: &CoordinatorView<'_>, node: NodeId, reinit: &Reinit) -> Step {
+    let Some(record) = view.state.procedures.find(&reinit.key()) else {
+        return Step::Idle;
+    };
+    let data = view.data_of(node);
+    let is_back = data.is_some() && view.streams(node);
+    let wait = || Wait::on_node(view, node, None, Decision::rest("reinit-in-progress")).needing([node]);
+    match reinit.phase {
+        ReinitPhase::Replacing { old } if is_back && data != old => {
+            let (rule, command) = super::end(reinit.key(), None, view.wall);
+            Step::propose(rule, command)
+        }
+        ReinitPhase::Replacing { .. } if is_back && reinit.epoch != view.state.epoch => {
+            Step::Fail(PRIMARY_CHANGED.to_owned())
+        }
+        ReinitPhase::Requested if !record.paused => {
+            let waited = Duration::from_millis(view.wall.0.saturating_sub(record.step_since.0));
+            let failure = format!(
+                "the reinitialization did not start within {} s; run \"pgctl explain --node {}\"",
+                START_WITHIN.as_secs(),
+                view.name(node)
+            );
+            Step::Wait(wait().until(view.now.plus(START_WITHIN.saturating_sub(waited)), failure))
+        }
+        ReinitPhase::Requested | ReinitPhase::Replacing { .. } => Step::Wait(wait()),
+    }
+}

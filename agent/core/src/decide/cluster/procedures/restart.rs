@@ -1,0 +1,263 @@
+//! A rolling restart: one server at a time, and the next one only when commits can continue without it.
+
+use super::runner::WINDOW_MS;
+use super::step::{Start, Step, Wait};
+use crate::cluster::{
+    Command, ProcedureKind, RestartAct, RestartCandidate, RestartOrder, RestartPlan, RestartSelection,
+};
+use crate::decide::Decision;
+use crate::decide::cluster::{ClusterAction, CoordinatorView};
+use crate::ids::{NodeId, RequestId};
+use crate::reason::Reason;
+use crate::schedule::Schedule;
+use crate::time::WallTime;
+use crate::view::{PrimaryView, Server};
+
+/// Orders what `pgctl restart --pending` would, at the time of `restart_schedule`.
+pub(in crate::decide::cluster) fn by_schedule(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+) -> Option<Decision<ClusterAction>> {
+    let state = &view.state;
+    if state.restart.is_some() || state.pause.is_some() || state.switchover.is_some() {
+        return None;
+    }
+    let schedule = Schedule::parse(&state.settings.restart_schedule).ok()??;
+    if schedule.zone_is_missing() {
+        // Falling back to UTC would restart servers outside the maintenance window.
+        return None;
+    }
+    let WallTime(now) = view.wall;
+    let due = schedule.last_due(now, now.saturating_sub(WINDOW_MS))?;
+    let request = RequestId(format!("restart-schedule-{due}"));
+    if state
+        .last_restart
+        .as_ref()
+        .is_some_and(|last| last.request == request)
+    {
+        return None;
+    }
+    let candidate = |(node, _)| {
+        let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
+        RestartCandidate {
+            node,
+            is_primary: node == holder,
+            has_pending_restart: pg.is_some_and(|pg| !pg.pending_restart.is_empty()),
+            has_lowered: pg.is_some_and(|pg| !pg.lowered.is_empty()),
+        }
+    };
+    let all: Vec<_> = state.data_members().map(candidate).collect();
+    let selection = RestartSelection {
+        nodes: &[],
+        only_pending: true,
+        in_place: false,
+    };
+    let plan = RestartPlan::new(&all, &selection);
+    if plan.nodes.is_empty() {
+        return None;
+    }
+    let act = RestartAct::Order {
+        in_place: plan.in_place,
+        nodes: plan.nodes.into_iter().collect(),
+        due: Some(WallTime(due)),
+    };
+    let command = Command::Restart {
+        request: Some(request),
+        act,
+        at: view.wall,
+    };
+    Some(Decision::act(
+        "restart-by-schedule",
+        ClusterAction::Propose(command),
+    ))
+}
+
+pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) -> Step {
+    match order.turn {
+        None => start_next(view, holder, order),
+        Some(_) if view.state.pause.is_some() => Step::Idle,
+        Some(node) => restarting(view, holder, order, node),
+    }
+}
+
+fn start_next(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) -> Step {
+    let next = whose_turn(view, holder, order);
+    Step::Start(Start {
+        due: order.due,
+        // One slow shutdown can outlast the window, and the synchronous set must then still settle.
+        continues: has_begun(view) && (next.is_ok() || all_stream(view, holder)),
+        command: match next {
+            Ok(node) => Ok(("restart-next", command(RestartAct::Begin { node }, view.wall))),
+            Err(reason) => Err(blocked(reason).needing(order.left.iter().copied())),
+        },
+    })
+}
+
+fn restarting(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder, node: NodeId) -> Step {
+    let report = view.fresh(node);
+    let restarted = report
+        .and_then(|report| report.restarted.as_ref())
+        .filter(|restarted| restarted.order == order.request);
+    let name = view.name(node);
+    let last = view.state.last_switchover.as_ref();
+    let stopped = last.is_some_and(|last| last.request == order.switchover() && last.succeeded);
+    let is_back = if node == holder {
+        serves(view, holder)
+    } else if view.state.delay_ms(node) > 0 {
+        // It streams again only after it has replayed the WAL that it holds back.
+        let pg = report.and_then(|report| report.pg.as_ref());
+        pg.is_some_and(|pg| matches!(pg.server, Server::Standby(_)))
+    } else {
+        view.streams(node)
+    };
+    let done = || Step::propose("restart-done", command(RestartAct::Done { node }, view.wall));
+    if let Some(held) = restarted.and_then(|restarted| restarted.held.as_ref()) {
+        return Step::Fail(format!(
+            "node \"{name}\" is running with its previous settings: {held}"
+        ));
+    }
+    match restarted {
+        Some(restarted) if is_back && restarted.killed => Step::Fail(format!(
+            "could not restart node \"{name}\" cleanly: its shutdown stalled, so the server was killed and has \
+             recovered"
+        )),
+        Some(_) if is_back => done(),
+        None if node == holder && !order.in_place => switch_over(view, order),
+        // Its agent was restarted afterward, and no longer reports the restart.
+        None if node == holder && stopped && is_back => done(),
+        None if node == holder && !stopped && report.is_some() => {
+            Step::Fail(format!("node \"{name}\" was not restarted"))
+        }
+        _ => {
+            let reason = Reason::shut(
+                "server-is-back",
+                format!("node \"{name}\" is restarting"),
+                "Wait for the node to return to service. Run \"pgctl explain\" to see what blocks it.",
+            );
+            let decision = Decision::wait("restart-in-progress", reason);
+            Step::Wait(Wait::on_node(view, node, None, decision).needing([node]))
+        }
+    }
+}
+
+fn has_begun(view: &CoordinatorView<'_>) -> bool {
+    let events = view.state.events.iter().rev();
+    events
+        .take_while(|event| event.kind != "restart-ordered")
+        .any(|event| event.kind == "server-restarts")
+}
+
+fn all_stream(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+    let mut nodes = view.state.data_members();
+    nodes.all(|(node, _)| node == holder || view.streams(node))
+}
+
+pub(super) fn command(act: RestartAct, at: WallTime) -> Command {
+    Command::Restart {
+        request: None,
+        act,
+        at,
+    }
+}
+
+fn blocked(reason: Reason) -> Wait {
+    Wait::blocked(Decision::wait("restart-blocked", reason))
+}
+
+/// The old primary restarts when it rejoins as a standby.
+fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
+    const ID: &str = "another-node-takes-over";
+    let request = order.switchover();
+    let last = view.state.last_switchover.as_ref();
+    if let Some(last) = last.filter(|last| last.request == request) {
+        return Step::Fail(format!("could not switch over: {}", last.message));
+    }
+    // The state repeats its first answer to a request, so the switchover cannot be requested again.
+    match view.state.requests.iter().find(|(seen, _)| *seen == request) {
+        Some((_, Err(rejected))) => return Step::Fail(format!("could not switch over: {rejected}")),
+        Some((_, Ok(_))) => {
+            return Step::Fail("the node became the primary again before its restart".to_owned());
+        }
+        None => {}
+    }
+    if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
+        let reason = Reason::shut(ID, rejected.to_string(), "The restart continues afterward.");
+        return Step::Wait(blocked(reason));
+    }
+    match super::switchover::target(view, None) {
+        Ok(to) => {
+            let at = view.wall;
+            Step::propose("restart-hands-over", Command::StartSwitchover { request, to, at })
+        }
+        Err(unfit) => Step::Wait(blocked(Reason::shut(
+            ID,
+            unfit.found,
+            "Wait for an eligible standby, or run \"pgctl restart --in-place\". Writes are unavailable \
+             during an in-place restart.",
+        ))),
+    }
+}
+
+/// Standbys first. A primary that is restarted where it is comes before them: what it has lowered they may lower only then.
+fn whose_turn(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) -> Result<NodeId, Reason> {
+    let standbys: Vec<NodeId> = order
+        .left
+        .iter()
+        .copied()
+        .filter(|node| *node != holder)
+        .collect();
+    if order.left.contains(&holder) && (order.in_place || standbys.is_empty()) {
+        return Ok(holder);
+    }
+    let spared = |node: &&NodeId| {
+        let lowered = !order.in_place || has_replayed_the_start(view, **node);
+        view.fresh(**node).is_some() && lowered && can_be_spared(view, holder, **node)
+    };
+    standbys.iter().find(spared).copied().ok_or_else(|| {
+        let names: Vec<String> = standbys.iter().map(|node| view.name(*node)).collect();
+        Reason::shut(
+            "commits-go-on-meanwhile",
+            format!(
+                "each remaining node is required for synchronous commits or is not reporting: {}",
+                names.join(", ")
+            ),
+            "Wait for another standby to stream. Check \"pgctl list\".",
+        )
+    })
+}
+
+/// Whether a node is the primary and lets clients in.
+fn serves(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+    primary(view, holder).is_some() && view.state.promotion.is_some()
+}
+
+/// What the primary has lowered is in its WAL, where it has begun its epoch. A standby that starts before it has read that starts with
+/// what was.
+fn has_replayed_the_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
+    match (pg.map(|pg| &pg.server), view.state.granted_at) {
+        (Some(Server::Standby(standby)), Some(granted)) => standby.replay > granted.lsn,
+        _ => false,
+    }
+}
+
+fn primary<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Option<&'a PrimaryView> {
+    match &view.fresh(holder)?.pg.as_ref()?.server {
+        Server::Primary(primary) => Some(primary),
+        _ => None,
+    }
+}
+
+/// Whether commits go on while a standby is away, or could not in any case.
+fn can_be_spared(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> bool {
+    let Some(rule) = view.state.sync_rule().filter(|rule| rule.members.contains(&node)) else {
+        return true;
+    };
+    let Some(primary) = primary(view, holder) else {
+        return false;
+    };
+    let needed = rule.k as usize;
+    let mut streaming = view.state.members_streaming(&primary.standbys);
+    let helps = streaming.remove(&node);
+    !view.state.sync_unsettled() && (!helps || rule.members.len() <= needed || streaming.len() >= needed)
+}

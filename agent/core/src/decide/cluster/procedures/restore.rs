@@ -1,0 +1,102 @@
+//! An in-place restore: the old epoch ends first, and an operator's commit grants the next one to the restored node.
+
+use super::shutdown::{self, Shutdown};
+use super::step::{Step, Wait};
+use crate::cluster::{Cause, Command, EpochChange, InPlaceRestore, RestoreAct, RestorePhase, gate};
+use crate::decide::Decision;
+use crate::decide::cluster::failover::EndedEpoch;
+use crate::decide::cluster::{ClusterAction, CoordinatorView, candidate, stonith};
+use crate::ids::NodeId;
+use crate::reason::Reason;
+
+const ID: &str = "no-restore-in-the-way";
+
+pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
+    let shutdown = Shutdown {
+        rule: "restore-stopping",
+        reason: ID,
+        purpose: "for an in-place restore",
+        cancel: "pgctl restore --abort",
+    };
+    shutdown.wait(view, holder)
+}
+
+pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: &InPlaceRestore) -> Step {
+    match running.phase {
+        RestorePhase::Stopping => shutdown::confirm(view, ended, |released| {
+            let id = running.id.clone();
+            Command::Restore {
+                request: None,
+                act: Box::new(RestoreAct::Stopped { id, released }),
+                at: view.wall,
+            }
+        }),
+        RestorePhase::Restoring | RestorePhase::Inspecting => {
+            let reason = Reason::shut(
+                ID,
+                format!(
+                    "an in-place restore is in progress on node \"{}\" ({})",
+                    view.name(running.node),
+                    running.phase.name()
+                ),
+                "Check \"pgctl restore --status\", then use --commit, --step or --abort.",
+            );
+            let decision = Decision::wait("restore-under-way", reason);
+            Step::Wait(Wait::on_node(
+                view,
+                running.node,
+                running.trouble.as_deref(),
+                decision,
+            ))
+        }
+        RestorePhase::Committing => {
+            let decision = commit(view, ended, running);
+            Step::Wait(Wait::blocked(stonith::beside(
+                view,
+                ended.holder,
+                ended.round,
+                decision,
+            )))
+        }
+    }
+}
+
+fn commit(
+    view: &CoordinatorView<'_>,
+    ended: &EndedEpoch<'_>,
+    running: &InPlaceRestore,
+) -> Decision<ClusterAction> {
+    let Some(round) = ended.round else {
+        return ended.ask("begin-release");
+    };
+    let mut released = round.released.clone();
+    for (node, release) in &mut released {
+        // What the others have is from before the restore, however far it reaches.
+        release.left_out = *node != running.node;
+    }
+    let change = EpochChange {
+        from: view.state.epoch,
+        to: running.node,
+        cause: Cause::Restore,
+        why: format!(
+            "an in-place restore on node \"{}\" was committed",
+            view.name(running.node)
+        ),
+        sync: candidate::rule_for(view, running.node, &released),
+        released,
+        receipt: candidate::newest_word(view),
+        may_lose_bytes: None,
+        at: view.wall,
+        decided: None,
+    };
+    let gates = gate::check(&view.state, &change);
+    let decision = if gate::is_open(&gates) {
+        Decision::act("grant-epoch", view.grant(change, &gates))
+    } else {
+        ended.ask_again(view, round)
+    };
+    Decision {
+        reasons: gates,
+        ..decision
+    }
+}

@@ -1,0 +1,40 @@
+//! Starts a switchover at its scheduled time.
+
+use super::step::{Start, Step, Wait};
+use crate::cluster::{Command, PlannedSwitchover, StepError};
+use crate::decide::Decision;
+use crate::decide::cluster::CoordinatorView;
+use crate::ids::NodeId;
+
+pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, planned: &PlannedSwitchover) -> Step {
+    if view.wall < planned.due {
+        return Step::Idle;
+    }
+    if planned.to == Some(holder) {
+        return Step::Fail("the target is already the primary".to_owned());
+    }
+    // The state answers a repeated request as it did the first time.
+    let mut requests = view.state.requests.iter();
+    if let Some((_, Err(refusal))) = requests.find(|(request, _)| *request == planned.becomes()) {
+        return Step::Fail(format!("could not start the switchover: {refusal}"));
+    }
+    let command = match super::switchover::target(view, planned.to) {
+        Ok(to) => Ok((
+            "planned-switchover",
+            Command::StartSwitchover {
+                request: planned.becomes(),
+                to,
+                at: view.wall,
+            },
+        )),
+        Err(unfit) => Err(Wait {
+            error: Some(StepError::retry(unfit)),
+            ..Wait::working(Decision::rest("planned-switchover-blocked"))
+        }),
+    };
+    Step::Start(Start {
+        command,
+        due: Some(planned.due),
+        continues: false,
+    })
+}

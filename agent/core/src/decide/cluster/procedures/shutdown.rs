@@ -1,0 +1,53 @@
+//! The first step of the procedures that stop the whole cluster.
+
+use super::step::{Step, Wait};
+use crate::cluster::Command;
+use crate::decide::Decision;
+use crate::decide::cluster::CoordinatorView;
+use crate::decide::cluster::failover::EndedEpoch;
+use crate::ids::NodeId;
+use crate::reason::Reason;
+use std::collections::BTreeSet;
+
+/// How a procedure explains that its primary is shutting down.
+pub(super) struct Shutdown {
+    pub rule: &'static str,
+    pub reason: &'static str,
+    pub purpose: &'static str,
+    pub cancel: &'static str,
+}
+
+impl Shutdown {
+    pub fn wait(&self, view: &CoordinatorView<'_>, holder: NodeId) -> Step {
+        let reason = Reason::shut(
+            self.reason,
+            format!(
+                "primary \"{}\" is shutting down {}",
+                view.name(holder),
+                self.purpose
+            ),
+            format!(
+                "Wait for the last session to end or the lease to expire. To cancel without changes, run \"{}\".",
+                self.cancel
+            ),
+        );
+        Step::Wait(Wait::working(Decision::wait(self.rule, reason)))
+    }
+}
+
+/// Commits `stopped` once a majority of the voters has released the epoch. From then on, no server of that epoch can
+/// be writable, whatever its agent does.
+pub(super) fn confirm(
+    view: &CoordinatorView<'_>,
+    ended: &EndedEpoch<'_>,
+    stopped: impl FnOnce(BTreeSet<NodeId>) -> Command,
+) -> Step {
+    let Some(round) = ended.round else {
+        return Step::Act(ended.ask("release-to-stop"));
+    };
+    let released: BTreeSet<NodeId> = round.released.keys().copied().collect();
+    if view.state.voters.majority(&released) {
+        return Step::propose("epoch-has-ended", stopped(released));
+    }
+    Step::Wait(Wait::working(ended.ask_again(view, round)))
+}

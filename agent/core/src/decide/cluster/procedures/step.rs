@@ -1,0 +1,110 @@
+//! What a step function tells the runner.
+
+use crate::cluster::{Command, STEP_DEADLINE, StepError};
+use crate::decide::Decision;
+use crate::decide::cluster::{ClusterAction, CoordinatorView};
+use crate::ids::NodeId;
+use crate::time::{MonoTime, WallTime};
+use crate::view::Server;
+use std::time::Duration;
+
+/// The next step of a procedure.
+pub(super) enum Step {
+    /// The coordinator has nothing to do.
+    Idle,
+    Act(Decision<ClusterAction>),
+    /// Work that disrupts clients or a node. A pause, a conflict or the schedule can hold it back.
+    Start(Start),
+    Wait(Wait),
+    /// The procedure cannot proceed, for this reason.
+    Fail(String),
+}
+
+pub(super) struct Start {
+    /// The rule and the command that start the work, or what prevents it.
+    pub command: Result<(&'static str, Command), Wait>,
+    /// The scheduled time, if there is one.
+    pub due: Option<WallTime>,
+    /// The work continues a procedure that started in its time window, and may outlast that window.
+    pub continues: bool,
+}
+
+pub(super) struct Wait {
+    /// The reasons for `pgctl explain`, and the questions to repeat meanwhile.
+    pub decision: Decision<ClusterAction>,
+    /// `None` while the step makes normal progress.
+    pub error: Option<StepError>,
+    /// How long `error` may last before it needs an operator.
+    pub deadline: Option<Duration>,
+    /// The procedure fails if one of these nodes is lost.
+    pub needs: Vec<NodeId>,
+    /// When the procedure fails, and why.
+    pub limit: Option<(MonoTime, String)>,
+}
+
+impl Step {
+    pub fn propose(rule: &str, command: Command) -> Step {
+        Step::Act(Decision::act(rule, ClusterAction::Propose(command)))
+    }
+}
+
+impl Wait {
+    /// The step is making progress.
+    pub fn working(decision: Decision<ClusterAction>) -> Wait {
+        Wait {
+            decision,
+            error: None,
+            deadline: Some(STEP_DEADLINE),
+            needs: Vec::new(),
+            limit: None,
+        }
+    }
+
+    /// The closed gates of `decision`, if there are any, are the step's error.
+    pub fn blocked(decision: Decision<ClusterAction>) -> Wait {
+        let closed = decision.reasons.iter().filter(|reason| !reason.open);
+        let found: Vec<&str> = closed.map(|reason| reason.found.as_str()).collect();
+        Wait {
+            error: (!found.is_empty()).then(|| StepError::retry(found.join("; "))),
+            ..Wait::working(decision)
+        }
+    }
+
+    /// The node loop of `node` does the work and retries it. `failure` is the error of its last attempt.
+    pub fn on_node(
+        view: &CoordinatorView<'_>,
+        node: NodeId,
+        failure: Option<&str>,
+        decision: Decision<ClusterAction>,
+    ) -> Wait {
+        let name = view.name(node);
+        let report = view.fresh(node);
+        let pg = report.and_then(|report| report.pg.as_ref());
+        let message = match failure.or_else(|| pg?.trouble.as_deref()) {
+            _ if report.is_none() => Some(format!("node \"{name}\" is not reporting")),
+            failure => failure.map(|why| format!("node \"{name}\": {why}")),
+        };
+        // A new attempt can take hours.
+        let attempting = pg.is_some_and(|pg| matches!(pg.server, Server::Busy { .. }));
+        Wait {
+            error: message.map(StepError::retry),
+            deadline: (!attempting).then_some(STEP_DEADLINE),
+            ..Wait::working(decision)
+        }
+    }
+
+    pub fn needing(mut self, nodes: impl IntoIterator<Item = NodeId>) -> Wait {
+        self.needs.extend(nodes);
+        self
+    }
+
+    pub fn until(mut self, at: MonoTime, failure: String) -> Wait {
+        self.limit = Some((at, failure));
+        self
+    }
+
+    /// The error's message, or `otherwise`.
+    pub fn obstacle<'a>(&'a self, otherwise: &'a str) -> &'a str {
+        self.error.as_ref().map_or(otherwise, |error| &error.message)
+    }
+}

@@ -1,0 +1,132 @@
+//! How the coordinator records the errors of the procedures that it executes.
+
+use crate::fixtures::{N1, N2, N3, down, report};
+use crate::procedures::{AT, control, first, healthy, proposal, started};
+use agent_core::cluster::ProcedureState::{NeedsOperator, Running};
+use agent_core::cluster::{ClusterState, Command, ErrorClass, ProcedureControl, StepError};
+use agent_core::decide::cluster::CoordinatorView;
+use agent_core::time::WallTime;
+use agent_core::view::{PgObservation, Server};
+
+/// The view `seconds` after the start, in which both standbys are as `pg` describes.
+fn view_with<'a>(state: &'a ClusterState, seconds: u64, pg: &PgObservation) -> CoordinatorView<'a> {
+    let mut view = healthy(state);
+    view.wall = WallTime(AT.0 + seconds * 1_000);
+    for node in [N2, N3] {
+        view.reports
+            .reports
+            .insert(node, (view.now, report(node, pg.clone()).into()));
+    }
+    view
+}
+
+fn failing(message: &str) -> PgObservation {
+    PgObservation {
+        trouble: Some(message.to_owned()),
+        ..down()
+    }
+}
+
+/// Applies proposals until there is none, and returns how many there were.
+fn settle(state: &mut ClusterState, seconds: u64, pg: &PgObservation) -> usize {
+    for count in 0..5 {
+        match proposal(&view_with(state, seconds, pg)) {
+            Some(command) => drop(state.apply(&command).unwrap()),
+            None => return count,
+        }
+    }
+    panic!("the coordinator keeps proposing");
+}
+
+fn error(state: &ClusterState) -> Option<&StepError> {
+    state.procedures.records[0].error.as_ref()
+}
+
+#[test]
+fn a_lasting_error_needs_an_operator_until_it_is_resumed_or_gone() {
+    let mut state = started("restart");
+    let broken = failing("could not start the server");
+    settle(&mut state, 0, &broken);
+    assert_eq!((settle(&mut state, 2, &broken), error(&state)), (0, None));
+    assert_eq!(settle(&mut state, 3, &broken), 1);
+    let expected = StepError::retry("node \"n2\": could not start the server");
+    assert_eq!((error(&state), first(&state)), (Some(&expected), Running));
+    assert_eq!(settle(&mut state, 5, &failing("another message")), 0);
+    assert_eq!(settle(&mut state, 122, &broken), 0);
+    assert_eq!(settle(&mut state, 123, &broken), 1);
+    assert_eq!(first(&state), NeedsOperator);
+
+    control(&mut state, ProcedureControl::Resume).unwrap();
+    settle(&mut state, 124, &broken);
+    assert_eq!((error(&state), first(&state)), (Some(&expected), Running));
+    settle(&mut state, 125, &down());
+    assert_eq!(error(&state), None);
+}
+
+#[test]
+fn every_kind_that_waits_for_a_node_shows_what_is_wrong() {
+    for kind in [
+        "switchover",
+        "scheduled",
+        "restart",
+        "reinit",
+        "password-rotation",
+    ] {
+        let mut state = started(kind);
+        let view = |state| {
+            let mut view = view_with(state, 5, &failing("no space left"));
+            if kind.starts_with('s') {
+                view.reports.reports.remove(&N2);
+            }
+            proposal(&view)
+        };
+        if let Some(begin @ Command::Restart { .. }) = proposal(&healthy(&state)) {
+            state.apply(&begin).unwrap();
+        }
+        let before = state.clone();
+        state.apply(&view(&before).expect(kind)).unwrap();
+        assert_eq!(
+            error(&state).map(|error| error.class),
+            Some(ErrorClass::Retry),
+            "{kind}"
+        );
+    }
+}
+
+#[test]
+fn a_long_attempt_or_a_long_message_changes_nothing() {
+    let mut state = started("reinit");
+    let mut pg = failing(&"x".repeat(5_000));
+    pg.server = Server::Busy {
+        job: "copy".to_owned(),
+    };
+    assert_eq!(settle(&mut state, 5, &pg), 1);
+    assert_eq!(settle(&mut state, 100, &pg), 0);
+    assert_eq!(first(&state), Running);
+}
+
+#[test]
+fn a_conflict_does_not_make_a_scheduled_restart_run_late() {
+    let mut state = started("restart");
+    state.restart.as_mut().unwrap().due = Some(AT);
+    let begin = proposal(&healthy(&state)).unwrap();
+    state.apply(&begin).unwrap();
+    state.restart.as_mut().unwrap().turn = None;
+    state
+        .apply(&crate::procedures::start("upgrade", "second"))
+        .unwrap();
+    state.upgrade.as_mut().unwrap().phase = agent_core::cluster::UpgradePhase::CuttingOver;
+    assert_eq!(proposal(&healthy(&state)), None);
+    let late = CoordinatorView {
+        wall: WallTime(AT.0 + 601_000),
+        ..healthy(&state)
+    };
+    let end = proposal(&late).unwrap();
+    state.apply(&end).unwrap();
+    let message = &state.last_restart.as_ref().unwrap().message;
+    assert!(
+        message.starts_with("the scheduled time window has passed: a major upgrade"),
+        "{message}"
+    );
+    assert_eq!(state.holder, Some(N1));
+}
