@@ -23,7 +23,7 @@ pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
             role: one.role.clone(),
             granted_unix_ms: one.at.0,
             until_unix_ms: one.until.0,
-            revoked_unix_ms: 0,
+            ..wire::Access::default()
         });
     let revoked = state.accesses.revoked.iter();
     let revoked = revoked.map(|(name, at)| wire::Access {

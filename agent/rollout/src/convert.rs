@@ -169,6 +169,7 @@ pub(super) fn live(rollout: &Rollout, live: &Live) -> Option<wire::Live> {
         rows_total: live.rows_total,
         rows_per_s: live.rows_per_s,
         eta_s: live.eta_s,
+        ..Default::default()
     })
 }
 

@@ -50,7 +50,7 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
                 (true, false) => drop,
                 (false, false) => format!("REINDEX INDEX CONCURRENTLY {index}"),
             },
-            outcome: String::new(),
+            ..Leftover::default()
         });
     }
     found.extend(in_parts(agent).await?);
@@ -74,7 +74,7 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
                 field(&row, 2)
             ),
             repair: format!("ALTER {kind} {on} VALIDATE CONSTRAINT {name}"),
-            outcome: String::new(),
+            ..Leftover::default()
         });
     }
     found.extend(pending(agent).await?);
@@ -106,7 +106,7 @@ async fn in_parts(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
                 ),
             },
             repair: String::new(),
-            outcome: String::new(),
+            ..Leftover::default()
         }
     });
     Ok(found.collect())
@@ -128,7 +128,7 @@ async fn pending(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
             object: child.to_owned(),
             detail: format!("detach from {parent} is pending: whether a query sees the partition depends on when it started"),
             repair: format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE"),
-            outcome: String::new(),
+            ..Leftover::default()
         }
     });
     Ok(found.collect())
@@ -173,7 +173,7 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
                 )
             },
             repair: String::new(),
-            outcome: String::new(),
+            ..Leftover::default()
         });
     }
     let columns = format!(
@@ -187,7 +187,7 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
             object: format!("{}.{}", field(&row, 0), field(&row, 1)),
             detail: "the name suggests a schema migration tool; no sign of current use".to_owned(),
             repair: String::new(),
-            outcome: String::new(),
+            ..Leftover::default()
         });
     }
     Ok(found)

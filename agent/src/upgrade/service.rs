@@ -242,6 +242,7 @@ impl Wire for UpgradeService {
             copies_files,
             replace,
             preview_role,
+            ..
         } = request.into_inner();
         let transfer = transfer(&pg_upgrade, to, &self.room.consensus.state())?;
         let request = request_id(request)?;

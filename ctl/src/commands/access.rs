@@ -191,6 +191,7 @@ async fn change(session: &Session, name: &str, granted: Option<(Role, u64)>) -> 
         name: name.to_owned(),
         role: granted.map(|(role, _)| role.to_string()).unwrap_or_default(),
         until_unix_ms: granted.map_or(0, |(_, until)| until),
+        ..Default::default()
     };
     let ask = async |mut client: Client| client.change_access(request.clone()).await;
     session.call(Intent::Write, ask).await.map(drop)

@@ -345,6 +345,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         copies_files: args.version.copy_files,
         replace: args.replace,
         preview_role: args.preview_role.clone().unwrap_or_default(),
+        ..Default::default()
     };
     let asked = async |mut client: Client| client.start(request.clone()).await;
     let begun = ask(&globals.session()?.at_least(LONG), Intent::Write, asked).await?;

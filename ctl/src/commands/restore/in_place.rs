@@ -161,6 +161,7 @@ fn wire(args: &Args) -> Result<RestoreClusterTarget, Failure> {
         exclusive: args.exclusive,
         backup: args.backup.clone().unwrap_or_default(),
         timeline: args.timeline.unwrap_or(0),
+        ..Default::default()
     })
 }
 
