@@ -126,7 +126,7 @@ impl World {
             return;
         };
         self.exam = Exam::Over;
-        let state = self.raft.newest();
+        let state = self.raft.newest().clone();
         let serves = state.promotion.is_some_and(|promotion| promotion.epoch > epoch)
             && state
                 .holder
@@ -147,7 +147,22 @@ impl World {
                 SyncMode::Strict => "the examination ended with a new primary in strict mode",
             });
         }
-        if !serves && !degraded && may_act {
+        // A standby that its tags kept from promotion can be ahead. It confirms commits only after a rewind.
+        let rewinds = self.ineligible_nodes().into_iter().any(|node| {
+            let agent = self.nodes[node].agent.as_ref();
+            state.epoch > epoch && agent.is_some_and(|agent| agent.job.is_some())
+        });
+        // A coordinator that has not heard how far an asynchronous primary came rightly waits for it.
+        let loss_is_unknown = mode == SyncMode::Async
+            && (0..self.nodes.len()).any(|node| {
+                let agent = self.nodes[node]
+                    .agent
+                    .as_ref()
+                    .filter(|_| self.believes_to_lead(node));
+                state.epoch == epoch
+                    && agent.is_some_and(|agent| agent.coordinator.word.known_end().is_none())
+            });
+        if !serves && !degraded && !rewinds && !loss_is_unknown && may_act {
             let why = self.why_not_whole();
             self.violation(&format!("nobody took over in time: {why}"));
         }

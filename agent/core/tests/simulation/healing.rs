@@ -74,7 +74,11 @@ impl World {
             return;
         };
         let ineligible = self.ineligible_nodes();
-        if self.nodes[holder].server.run != Run::Primary && !self.can_do_without(&ineligible) {
+        // A node that could not replay the WAL of its grant is not promoted again.
+        let position = self.usable(holder).map(|data| self.wal.position(data.place));
+        let damaged = (position < state.granted_at).then_some(holder);
+        let excluded: Vec<usize> = ineligible.iter().copied().chain(damaged).collect();
+        if self.nodes[holder].server.run != Run::Primary && !self.can_do_without(&excluded) {
             for node in ineligible {
                 self.tally
                     .count("an operator had to make a node eligible for promotion");

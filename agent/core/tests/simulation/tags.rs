@@ -113,6 +113,8 @@ impl World {
                         *node != primary
                             && state.may_be_waited_for(id(*node))
                             && state.delay_ms(id(*node)) == 0
+                            && (state.settings.sync_site == SyncSite::Any
+                                || state.are_apart(id(primary), id(*node)))
                     };
                     others().filter(confirms).count() >= state.standbys_wanted() as usize
                 };
