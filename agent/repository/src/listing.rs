@@ -2,7 +2,7 @@
 
 use crate::catalogue::Catalogue;
 use crate::error::Error;
-use crate::inventory::{Inventory, without_segments};
+use crate::inventory::{Inventory, Span, inventory, without_segments};
 use crate::layout::Line;
 use crate::repository::Repository;
 use crate::wal_name::Segment;
@@ -24,6 +24,29 @@ pub async fn inventory_for(
 ) -> Result<Inventory, Error> {
     let mut found = without_segments(repository, line, backup.segment_bytes).await?;
     found.add_segments_of(repository, line, backup).await?;
+    Ok(found)
+}
+
+/// Like [`inventory_for`], for several backups.
+///
+/// # Errors
+/// The store does not list, or a history cannot be read.
+pub async fn inventory_for_all(
+    repository: &Repository,
+    line: &Line,
+    backups: &[Catalogue],
+) -> Result<Inventory, Error> {
+    let Some(newest) = backups.last() else {
+        return Ok(Inventory::default());
+    };
+    let mut found = without_segments(repository, line, newest.segment_bytes).await?;
+    let wanted: BTreeSet<Directory> = backups
+        .iter()
+        .flat_map(|backup| found.directories_of(backup))
+        .collect();
+    found
+        .add_directories(repository, line, wanted.into_iter().collect())
+        .await?;
     Ok(found)
 }
 
@@ -68,6 +91,62 @@ async fn directories(repository: &Repository, line: &Line) -> Result<Vec<Directo
         .buffered(CONCURRENCY)
         .try_concat()
         .await
+}
+
+/// The WAL directories that an inventory has left out.
+#[derive(Debug, Default)]
+pub(crate) struct Unlisted(BTreeSet<Directory>);
+
+impl Unlisted {
+    /// Lists the WAL of `backups`, and the end of each timeline.
+    pub(crate) async fn outline(
+        repository: &Repository,
+        line: &Line,
+        backups: &[Catalogue],
+    ) -> Result<(Inventory, Unlisted), Error> {
+        if backups.is_empty() {
+            return Ok((inventory(repository, line).await?, Unlisted::default()));
+        }
+        let mut unlisted: BTreeSet<Directory> = directories(repository, line).await?.into_iter().collect();
+        let mut found = inventory_for_all(repository, line, backups).await?;
+        // A file system keeps empty directories.
+        let mut ended = None;
+        for (timeline, log) in unlisted.clone().into_iter().rev() {
+            if ended != Some(timeline) {
+                found
+                    .add_directories(repository, line, vec![(timeline, log)])
+                    .await?;
+                unlisted.remove(&(timeline, log));
+                ended = found.has_any_in((timeline, log)).then_some(timeline);
+            }
+        }
+        for directory in backups.iter().flat_map(|backup| found.directories_of(backup)) {
+            unlisted.remove(&directory);
+        }
+        Ok((found, Unlisted(unlisted)))
+    }
+
+    /// Lists every directory that can hold a segment outside `spans`.
+    pub(crate) async fn list_outside(
+        &mut self,
+        repository: &Repository,
+        line: &Line,
+        spans: &[Span],
+        found: &mut Inventory,
+    ) -> Result<(), Error> {
+        let is_covered = |directory: &Directory| found.span_of(*directory).without(spans).is_empty();
+        let (covered, outside): (BTreeSet<_>, BTreeSet<_>) = self.0.iter().copied().partition(is_covered);
+        self.0 = covered;
+        found
+            .add_directories(repository, line, outside.into_iter().collect())
+            .await
+    }
+
+    /// Whether the segment may exist although `found` does not have it.
+    pub(crate) fn may_have(&self, found: &Inventory, timeline: TimelineId, number: u64) -> bool {
+        self.0
+            .contains(&(timeline, number.saturating_mul(found.segment_bytes) >> 32))
+    }
 }
 
 /// Repeated searches for gaps in one repository. A directory that was complete is listed again only in its turn.
@@ -126,6 +205,26 @@ impl Inventory {
         line: &Line,
         backup: &Catalogue,
     ) -> Result<(), Error> {
+        self.add_directories(repository, line, self.directories_of(backup))
+            .await
+    }
+
+    fn span_of(&self, (timeline, log): Directory) -> Span {
+        let segments = (1 << 32) / self.segment_bytes;
+        Span {
+            timeline,
+            first: log * segments,
+            last: (log + 1) * segments - 1,
+        }
+    }
+
+    fn has_any_in(&self, directory: Directory) -> bool {
+        let span = self.span_of(directory);
+        let numbers = self.segments.get(&span.timeline);
+        numbers.is_some_and(|numbers| numbers.range(span.first..=span.last).next().is_some())
+    }
+
+    fn directories_of(&self, backup: &Catalogue) -> Vec<Directory> {
         let origin = backup.origin(self);
         // A timeline begins with a copy of the segment in which its parent ended.
         let begun_in_time = self.histories.values().filter(|history| {
@@ -137,11 +236,10 @@ impl Inventory {
         timelines.sort();
         timelines.dedup();
         let logs = backup.start.0 >> 32..=backup.stop.0 >> 32;
-        let directories = timelines
+        timelines
             .iter()
-            .flat_map(|timeline| logs.clone().map(|log| (*timeline, log)));
-        self.add_directories(repository, line, directories.collect())
-            .await
+            .flat_map(|timeline| logs.clone().map(|log| (*timeline, log)))
+            .collect()
     }
 
     async fn add_directories(

@@ -20,13 +20,13 @@ use std::time::Duration;
 const MIB: u64 = 1 << 20;
 const DAY: i64 = 86_400_000;
 
-fn line() -> Line {
+pub(super) fn line() -> Line {
     Line::new("demo", SystemId(1))
 }
 
 /// Later than anything that the store's clock says: this is when expiry runs.
 #[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
-fn later(days: i64) -> i64 {
+pub(super) fn later(days: i64) -> i64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .expect("after 1970");
@@ -48,7 +48,7 @@ fn archive(start: u64, stop: u64) -> Vec<u8> {
     .concat()
 }
 
-async fn back_up(
+pub(super) async fn back_up(
     repository: &Repository,
     id: &str,
     segment: u64,
@@ -119,13 +119,13 @@ fn forked(inner: &InMemory) -> Arc<InMemory> {
     Arc::new(inner.fork())
 }
 
-async fn open(inner: &Arc<InMemory>) -> Repository {
+pub(super) async fn open(inner: &Arc<InMemory>) -> Repository {
     Repository::over(Arc::clone(inner) as Arc<dyn ObjectStore>)
         .await
         .expect("opens")
 }
 
-fn policy(grace_days: i64) -> Policy {
+pub(super) fn policy(grace_days: i64) -> Policy {
     Policy {
         last: Some(1),
         grace: Age { ms: grace_days * DAY },
@@ -174,15 +174,21 @@ async fn what_goes_is_marked_and_goes_a_grace_later() {
     let inner = base().await;
     let repository = open(&inner).await;
     let before = keys(&inner).await;
-    let preview = expire(&repository, &line(), &policy(1), later(3), &[], true)
+    let preview = expire_telling(&repository, &line(), &policy(1), later(3), &[], true, &|_| {})
         .await
         .expect("previews");
     assert_eq!(keys(&inner).await, before, "a preview changes nothing");
     let names: Vec<&str> = preview.going.iter().map(|going| going.backup.as_str()).collect();
     assert_eq!(names, ["f1", "i1", "f2", "debris"]);
-    assert_eq!((preview.before.len(), preview.after.len()), (1, 1));
-    assert_eq!(preview.before[0].backups, ["f1", "i1", "f2", "f3"]);
-    assert_eq!(preview.after[0].backups, ["f3"]);
+    let backups_of = |windows: Option<Vec<Window>>| -> Vec<Vec<String>> {
+        windows
+            .into_iter()
+            .flatten()
+            .map(|window| window.backups)
+            .collect()
+    };
+    assert_eq!(backups_of(preview.before), [["f1", "i1", "f2", "f3"]]);
+    assert_eq!(backups_of(preview.after), [["f3"]]);
     assert!(preview.wal_bytes > 0);
 
     let first = run(&repository, later(3)).await.expect("runs");

@@ -23,6 +23,8 @@ mod wal;
 
 #[cfg(test)]
 mod faults_tests;
+#[cfg(test)]
+mod listing_tests;
 
 pub use beside::{Leaving, Sort};
 pub(crate) use wal::expired as expired_wal;
@@ -30,7 +32,7 @@ pub(crate) use wal::expired as expired_wal;
 use crate::error::Error;
 use crate::layout::Line;
 use crate::repository::Repository;
-use crate::retention::{Policy, Verdict, Window, windows};
+use crate::retention::{Policy, Verdict, Window};
 use beside::Beside;
 use seen::Seen;
 use serde::{Deserialize, Serialize};
@@ -93,10 +95,10 @@ pub struct Expiry {
     pub put_off: Vec<PutOff>,
     /// Marked before, and kept now.
     pub rescued: Vec<String>,
-    /// From when to when a restore could go before,
-    pub before: Vec<Window>,
-    /// and can when all of this is gone.
-    pub after: Vec<Window>,
+    /// The restore windows before this run. Only [`expire_telling`] determines them.
+    pub before: Option<Vec<Window>>,
+    /// The same once everything that is expired has been deleted.
+    pub after: Option<Vec<Window>>,
 }
 
 /// Looks at a line of a repository, and marks and deletes what `policy` does not keep; with `preview`, nothing. The backups
@@ -112,10 +114,10 @@ pub async fn expire(
     busy: &[String],
     preview: bool,
 ) -> Result<Expiry, Error> {
-    expire_telling(repository, line, policy, now_ms, busy, preview, &|_| {}).await
+    expire_until_done(repository, line, policy, now_ms, busy, preview, None).await
 }
 
-/// [`expire`], which tells how many objects it has deleted.
+/// [`expire`] for an operator: it tells how many objects it has deleted, and lists all WAL for the restore windows.
 ///
 /// # Errors
 /// As [`expire`].
@@ -127,6 +129,18 @@ pub async fn expire_telling(
     busy: &[String],
     preview: bool,
     tell: &(dyn Fn(u64) + Sync),
+) -> Result<Expiry, Error> {
+    expire_until_done(repository, line, policy, now_ms, busy, preview, Some(tell)).await
+}
+
+async fn expire_until_done(
+    repository: &Repository,
+    line: &Line,
+    policy: &Policy,
+    now_ms: i64,
+    busy: &[String],
+    preview: bool,
+    tell: Option<&(dyn Fn(u64) + Sync)>,
 ) -> Result<Expiry, Error> {
     let run = || expire_once(repository, line, policy, now_ms, busy, preview, tell);
     let mut outcome = run().await;
@@ -149,10 +163,13 @@ async fn expire_once(
     now_ms: i64,
     busy: &[String],
     preview: bool,
-    tell: &(dyn Fn(u64) + Sync),
+    tell: Option<&(dyn Fn(u64) + Sync)>,
 ) -> Result<Expiry, Error> {
-    let seen = Seen::look(repository, line, busy).await?;
-    let verdict = seen.judge(policy, now_ms);
+    let (seen, verdict) = Seen::judge(repository, line, busy, policy, now_ms).await?;
+    let (before, after) = match tell {
+        Some(_) => Some(seen.windows(repository, line, &verdict).await?).unzip(),
+        None => (None, None),
+    };
     let beside = Beside::look(repository, line).await?;
     let mut expiry = Expiry {
         beside: beside.leaving(line, &seen, policy, now_ms),
@@ -161,8 +178,8 @@ async fn expire_once(
         deleted: Deleted::default(),
         put_off: Vec::new(),
         rescued: seen.rescued(&verdict, now_ms),
-        before: windows(&seen.backups, &seen.inventory),
-        after: seen.after(&verdict),
+        before,
+        after,
         verdict,
     };
     if preview {
@@ -175,14 +192,13 @@ async fn expire_once(
         now_ms,
         deleted: Deleted::default(),
         put_off: Vec::new(),
-        tell,
+        tell: tell.unwrap_or(&|_| {}),
     };
     sweeper.finish_what_was_broken_off(&seen, &expiry.rescued).await?;
     sweeper.mark(&seen, &expiry).await?;
     sweeper.sweep_backups(&seen, &expiry.going).await?;
     // What is there now decides on WAL, not what was there when the backups were judged.
-    let seen = Seen::look(repository, line, busy).await?;
-    let verdict = seen.judge(policy, now_ms);
+    let (seen, verdict) = Seen::judge(repository, line, busy, policy, now_ms).await?;
     wal::mark_and_sweep(&mut sweeper, &seen, &verdict).await?;
     beside.mark_and_sweep(&mut sweeper, &expiry.beside).await?;
     expiry.deleted = sweeper.deleted;

@@ -5,6 +5,7 @@ use crate::catalogue::{Catalogue, backups};
 use crate::error::Error;
 use crate::inventory::{Inventory, inventory};
 use crate::layout::Line;
+use crate::listing::Unlisted;
 use crate::marks::{Pin, Proof, pins, proofs};
 use crate::repository::Repository;
 use crate::retention::{Facts, Policy, Verdict, Window, decide, windows};
@@ -15,7 +16,9 @@ pub(super) struct Seen {
     /// See [`Facts::successors`].
     pub successors: Vec<Catalogue>,
     pub backups: Vec<Catalogue>,
+    /// It omits directories in which every segment is needed.
     pub inventory: Inventory,
+    pub unlisted: Unlisted,
     pub pins: Vec<Pin>,
     pub proofs: Vec<Proof>,
     /// Backups whose making is under way.
@@ -34,23 +37,36 @@ pub(super) struct Unfinished {
 }
 
 impl Seen {
-    pub(super) async fn look(repository: &Repository, line: &Line, busy: &[String]) -> Result<Seen, Error> {
-        let folders = repository.list(&line.backups()).await?;
+    /// Reads the repository, and applies `policy`.
+    pub(super) async fn judge(
+        repository: &Repository,
+        line: &Line,
+        busy: &[String],
+        policy: &Policy,
+        now_ms: i64,
+    ) -> Result<(Seen, Verdict), Error> {
+        let mut seen = Seen::look(repository, line, busy).await?;
+        let needed = seen.verdict(policy, now_ms).needed;
+        seen.unlisted
+            .list_outside(repository, line, &needed, &mut seen.inventory)
+            .await?;
+        let verdict = seen.verdict(policy, now_ms);
+        Ok((seen, verdict))
+    }
+
+    async fn look(repository: &Repository, line: &Line, busy: &[String]) -> Result<Seen, Error> {
+        let ids = repository.store.folders(&line.backups()).await?;
         let backups = backups(repository, line).await?;
-        let begins_with = format!("{}/", line.backups());
-        let finished: BTreeSet<&str> = backups.iter().map(|entry| entry.id.as_str()).collect();
         let mut unfinished: BTreeMap<String, Unfinished> = BTreeMap::new();
-        for listed in &folders {
-            let id = listed
-                .key
-                .strip_prefix(&begins_with)
-                .and_then(|rest| rest.split('/').next());
-            let Some(id) = id.filter(|id| !finished.contains(id)) else {
-                continue;
-            };
-            let one = unfinished.entry(id.to_owned()).or_default();
-            one.stored_bytes += listed.bytes;
-            one.newest_ms = one.newest_ms.max(listed.modified_ms);
+        for id in ids
+            .iter()
+            .filter(|id| !backups.iter().any(|entry| entry.id == **id))
+        {
+            for listed in repository.list(&format!("{}/{id}", line.backups())).await? {
+                let one = unfinished.entry(id.clone()).or_default();
+                one.stored_bytes += listed.bytes;
+                one.newest_ms = one.newest_ms.max(listed.modified_ms);
+            }
         }
         let tombstones: Vec<(String, Tombstone)> = repository.read_all(&line.tombstones()).await?;
         let mut begun = BTreeMap::new();
@@ -58,10 +74,11 @@ impl Seen {
             let id = listed.key.rsplit('/').next().unwrap_or_default();
             begun.insert(id.to_owned(), listed.modified_ms);
         }
-        let inventory = inventory(repository, line).await?;
+        let (inventory, unlisted) = Unlisted::outline(repository, line, &backups).await?;
         let successors = crate::succession::later_backups(repository, line, &inventory).await?;
         Ok(Seen {
             inventory,
+            unlisted,
             pins: pins(repository, line).await?,
             proofs: proofs(repository, line).await?,
             busy: busy.to_vec(),
@@ -76,7 +93,7 @@ impl Seen {
         })
     }
 
-    pub(super) fn judge(&self, policy: &Policy, now_ms: i64) -> Verdict {
+    fn verdict(&self, policy: &Policy, now_ms: i64) -> Verdict {
         decide(
             policy,
             &Facts {
@@ -91,9 +108,15 @@ impl Seen {
         )
     }
 
-    /// The windows that are left when the verdict is carried out.
-    pub(super) fn after(&self, verdict: &Verdict) -> Vec<Window> {
-        let mut inventory = self.inventory.clone();
+    /// The restore windows before and after the verdict is carried out. Gaps can be anywhere, so this lists all WAL.
+    pub(super) async fn windows(
+        &self,
+        repository: &Repository,
+        line: &Line,
+        verdict: &Verdict,
+    ) -> Result<(Vec<Window>, Vec<Window>), Error> {
+        let mut inventory = inventory(repository, line).await?;
+        let before = windows(&self.backups, &inventory);
         for doomed in &verdict.wal {
             for number in doomed.span.first..=doomed.span.last {
                 inventory.forget(doomed.span.timeline, number);
@@ -105,7 +128,7 @@ impl Seen {
             .iter()
             .filter(|entry| !goes.contains(entry.id.as_str()));
         let kept: Vec<Catalogue> = kept.cloned().collect();
-        windows(&kept, &inventory)
+        Ok((before, windows(&kept, &inventory)))
     }
 
     /// Backups that nobody goes on writing, with the bytes that they left.

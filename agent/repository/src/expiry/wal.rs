@@ -192,7 +192,8 @@ impl Seen {
         let went = gone
             .get(&timeline)
             .is_some_and(|numbers| numbers.contains(&number));
-        self.inventory.has(timeline, number) && !went
+        (self.inventory.has(timeline, number) && !went)
+            || self.unlisted.may_have(&self.inventory, timeline, number)
     }
 }
 

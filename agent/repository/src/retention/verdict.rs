@@ -88,6 +88,9 @@ pub struct Verdict {
     /// Oldest first; what is an increment comes after what it is an increment of.
     pub expired: Vec<Expired>,
     pub wal: Vec<Doomed>,
+    /// The WAL that the kept backups need.
+    #[serde(skip)]
+    pub(crate) needed: Vec<Span>,
 }
 
 /// Judges.
@@ -117,9 +120,10 @@ pub fn decide(policy: &Policy, facts: &Facts<'_>) -> Verdict {
     docket.keep_young();
     docket.keep_busy();
     docket.keep_chains();
-    let wal = docket.wal_that_goes();
+    let (wal, needed) = docket.wal_that_goes();
     let mut verdict = Verdict {
         wal,
+        needed,
         ..Verdict::default()
     };
     for entry in facts.backups {
@@ -331,8 +335,8 @@ impl Docket<'_> {
     }
 
     /// Segments that no kept backup needs, and that were stored before the oldest one began from which all moments are kept:
-    /// what came later may belong to a line whose history is not there yet.
-    fn wal_that_goes(&self) -> Vec<Doomed> {
+    /// what came later may belong to a line whose history is not there yet. Also returns the needed spans.
+    fn wal_that_goes(&self) -> (Vec<Doomed>, Vec<Span>) {
         let inventory = self.facts.inventory;
         let kept = |entry: &&Catalogue| self.reasons.contains_key(&entry.id);
         let opens_a_window = |entry: &&&Catalogue| {
@@ -362,7 +366,7 @@ impl Docket<'_> {
         // Without a backup that can be restored nothing is known to be of no use.
         let superseded = (!self.facts.successors.is_empty()).then_some(i64::MAX);
         let Some(horizon) = horizon.or(superseded) else {
-            return Vec::new();
+            return (Vec::new(), needed);
         };
         let mut doomed = Vec::new();
         for (timeline, numbers) in &inventory.segments {
@@ -390,6 +394,6 @@ impl Docket<'_> {
                 });
             }
         }
-        doomed
+        (doomed, needed)
     }
 }

@@ -189,6 +189,7 @@ fn print(done: &Done) -> Result<(), Failure> {
         output::line(format!("  no longer marked for deletion: {id}"))?;
     }
     for (when, windows) in [("before", &expiry.before), ("after", &expiry.after)] {
+        let Some(windows) = windows else { continue };
         if windows.is_empty() {
             output::line(format!("  recovery window {when} expiration: none"))?;
         }

@@ -5,7 +5,7 @@ use crate::output::{self, Format, bytes, text_or_dash};
 use crate::repositories::{Opened, Which, refused};
 use crate::wall_time::{span, utc};
 use repository::{
-    Catalogue, Hole, Inventory, Pin, Proof, Tablespace, chain, inventory, marked, pins, proofs,
+    Catalogue, Hole, Inventory, Pin, Proof, Tablespace, chain, inventory_for_all, marked, pins, proofs,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -130,10 +130,10 @@ fn shown<'a>(entry: &'a Catalogue, all: &[Catalogue], there: &Inventory, notes: 
 
 pub async fn list(format: Format, which: &Which) -> Result<(), Failure> {
     let opened = which.open().await?;
-    let there = inventory(&opened.repository, &opened.line)
+    let entries = opened.backups().await?;
+    let there = inventory_for_all(&opened.repository, &opened.line, &entries)
         .await
         .map_err(refused)?;
-    let entries = opened.backups().await?;
     let notes = Notes::read(&opened).await?;
     let all: Vec<Shown> = entries
         .iter()
@@ -164,10 +164,10 @@ pub async fn list(format: Format, which: &Which) -> Result<(), Failure> {
 
 pub async fn show(format: Format, which: &Which, id: &str) -> Result<(), Failure> {
     let opened = which.open().await?;
-    let there = inventory(&opened.repository, &opened.line)
+    let entries = opened.backups().await?;
+    let there = inventory_for_all(&opened.repository, &opened.line, &entries)
         .await
         .map_err(refused)?;
-    let entries = opened.backups().await?;
     let entry = entries.iter().find(|entry| entry.id == id).ok_or_else(|| {
         Failure::refused(
             "no-such-backup",
