@@ -61,6 +61,9 @@ pub(super) async fn promote(
     match promoting.await {
         Ok((position, configured)) => {
             tracing::info!(epoch = %grant.epoch(), %position, "promoted");
+            if let Err(error) = server.instance.leave_wal_gap(position.lsn).await {
+                tracing::warn!(%error, "logical consumers may skip the first commits of this primary");
+            }
             agent_ports::failpoint::reach("promotion-completed");
             node.desk().memory.copy_ordered = false;
             match configured {

@@ -148,3 +148,28 @@ async fn a_logical_slot_that_was_just_dropped_does_not_return_on_the_next_primar
     assert_eq!(sql::value(standby, SLOTS).await?, "kept");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_logical_consumer_that_was_ahead_of_the_standbys_skips_no_new_commit() -> Result<()> {
+    const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "ahead")
+        .parameter("wal_level", "logical")
+        .build()?;
+    let (_, primary) = with_goods(&mut cluster).await?;
+    sql::query(
+        primary,
+        "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
+    )
+    .await?;
+    for name in ["n2", "n3"] {
+        until_value(cluster.node(name).pg_address()?, SLOTS, "1").await?;
+    }
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    // Where a consumer would resume that had received a megabyte more than the standbys.
+    let resumes = sql::value(primary, "SELECT pg_current_wal_lsn() + 1000000").await?;
+    cluster.pgctl_ok(&["failover", "--to", "n2", "--yes"]).await?;
+    let beyond = format!("SELECT pg_current_wal_insert_lsn() > '{resumes}'");
+    assert_eq!(sql::value(cluster.node("n2").pg_address()?, &beyond).await?, "t");
+    Ok(())
+}

@@ -9,6 +9,7 @@
 
 mod plan;
 mod state_file;
+mod wal_gap;
 
 use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::KEEPS_LOGICAL_SLOTS;
