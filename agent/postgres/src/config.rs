@@ -153,6 +153,8 @@ impl fmt::Debug for Credentials {
 pub struct ServerConf {
     /// Where to stream from; `None` leaves `primary_conninfo` empty.
     pub upstream: Option<Upstream>,
+    /// Further hosts and ports that the WAL receiver tries after `upstream`.
+    pub other_upstreams: Vec<(String, u16)>,
     /// `primary_slot_name`.
     pub slot: Option<String>,
     /// `synchronous_standby_names`.
@@ -184,6 +186,7 @@ impl ServerConf {
     pub(crate) fn alone() -> ServerConf {
         ServerConf {
             upstream: None,
+            other_upstreams: Vec::new(),
             slot: None,
             synchronous_standby_names: String::new(),
             synchronous_slots: Vec::new(),

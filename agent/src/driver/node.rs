@@ -486,6 +486,7 @@ pub(super) fn server_conf(conf: &Conf) -> ServerConf {
 pub(super) fn started_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerConf {
     ServerConf {
         upstream: conf.upstream.clone(),
+        other_upstreams: Vec::new(),
         slot: conf.slot.clone(),
         synchronous_standby_names: conf.synchronous_standby_names.clone(),
         synchronous_slots: conf.synchronous_slots.clone(),

@@ -20,6 +20,18 @@ pub(super) async fn start(node: &Arc<Node>, server: &ServerSide, conf: Conf) -> 
     starting.lowers_limits = state.switchover.as_ref().is_some_and(|running| {
         (running.from, running.to) == (node.id(), node.id()) && running.epoch == state.epoch
     });
+    // The configuration cannot be changed before recovery is consistent, and that may need WAL from whichever server of
+    // the source cluster is the primary.
+    if let Some((first, following)) = conf
+        .upstream
+        .as_ref()
+        .filter(|it| it.outside)
+        .zip(state.following.as_ref())
+    {
+        let servers = following.site.servers.iter();
+        let others = servers.filter(|(host, port)| (host, *port) != (&first.host, first.port));
+        starting.other_upstreams = others.cloned().collect();
+    }
     let order = state
         .restart
         .as_ref()
@@ -31,7 +43,7 @@ pub(super) async fn start(node: &Arc<Node>, server: &ServerSide, conf: Conf) -> 
     node.desk().memory.job_failed_at = started.is_err().then(|| node.clock.now());
     started?;
     node.desk().started = *server.instance.postmaster().borrow();
-    hands.conf = Some(conf);
+    hands.conf = Some(conf).filter(|_| starting.other_upstreams.is_empty());
     let restarted = std::mem::take(&mut node.desk().restarting);
     if restarted {
         node.tell(Moment::Restart).await;

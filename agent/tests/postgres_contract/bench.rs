@@ -233,6 +233,7 @@ impl Node {
 pub fn conf(upstream: Option<Upstream>) -> ServerConf {
     ServerConf {
         upstream,
+        other_upstreams: Vec::new(),
         slot: None,
         synchronous_standby_names: String::new(),
         synchronous_slots: Vec::new(),

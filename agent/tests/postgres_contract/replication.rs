@@ -321,3 +321,19 @@ fn a_change_of_the_synchronous_set_does_not_wait_for_a_hung_standby() {
         drop(first);
     });
 }
+
+#[test]
+fn a_standby_tries_its_other_upstreams() {
+    on_each_version(|bench| async move {
+        let primary = bench.primary("n1", 2).await;
+        let (standby, stopped) = (bench.node("n2"), bench.node("n3"));
+        let running = primary.upstream("copy");
+        standby.pg.base_backup(&running, |_, _| {}).await.unwrap();
+        let any = ServerConf {
+            other_upstreams: vec![(running.host, running.port)],
+            ..conf(Some(stopped.upstream("n2")))
+        };
+        standby.pg.start(&any).await.unwrap();
+        assert_eq!(standby.until_streaming().await.upstream, any.upstream);
+    });
+}

@@ -379,11 +379,16 @@ fn primary_conninfo(
     let Some(upstream) = &conf.upstream else {
         return String::new();
     };
-    let (port, passfile) = (upstream.port.to_string(), passfile(config).display().to_string());
+    let (mut host, mut port) = (upstream.host.clone(), upstream.port.to_string());
+    for (other_host, other_port) in &conf.other_upstreams {
+        host += &format!(",{other_host}");
+        port += &format!(",{other_port}");
+    }
+    let passfile = passfile(config).display().to_string();
     let timeout_ms = (timeout_s * 1000).to_string();
     let options = member_timeout::sender_options(timeout_s);
     let mut pairs = vec![
-        ("host", upstream.host.as_str()),
+        ("host", host.as_str()),
         ("port", &port),
         ("user", &credentials.replication_user),
         ("passfile", &passfile),

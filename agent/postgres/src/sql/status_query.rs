@@ -119,8 +119,10 @@ pub fn upstream_in(conninfo: &str) -> Option<Upstream> {
     let mut pairs = parse_conninfo(conninfo);
     let outside = pairs.contains_key("target_session_attrs");
     Some(Upstream {
-        host: pairs.remove("host")?,
-        port: pairs.get("port").map_or(Some(5432), |port| port.parse().ok())?,
+        host: pairs.get("host")?.split(',').next()?.to_owned(),
+        port: pairs
+            .get("port")
+            .map_or(Some(5432), |port| port.split(',').next()?.parse().ok())?,
         application_name: pairs.remove("application_name").unwrap_or_default(),
         certified: !outside && pairs.get("sslmode").is_some_and(|mode| mode == "verify-full"),
         outside,
