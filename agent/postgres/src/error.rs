@@ -117,6 +117,9 @@ pub enum PgError {
     /// The data directory has no history in common with the server that it is to follow.
     #[error("data directory \"{path}\" has no timeline in common with its source and must be reinitialized")]
     Unrelated { path: PathBuf },
+    /// A page that the source of a copy has sent is corrupt.
+    #[error("checksum verification failed in file \"{path}\", block {block} of the source server")]
+    DamagedPage { path: String, block: u32 },
     /// A new copy does not fit next to the old data.
     #[error(
         "not enough space in \"{path}\" to reinitialize the node: about {needed} needed, {free} available; \

@@ -49,6 +49,7 @@ struct Inner {
     copies: Copies,
     trials: Trials,
     last_copy_was_damaged: AtomicBool,
+    refused_resumes: AtomicU32,
     old_server: std::sync::OnceLock<crate::OldServer>,
 }
 
@@ -100,6 +101,7 @@ impl Instance {
                 copies: Copies::default(),
                 trials: Trials::default(),
                 last_copy_was_damaged: AtomicBool::default(),
+                refused_resumes: AtomicU32::default(),
                 old_server: std::sync::OnceLock::new(),
                 config,
             }),
@@ -180,6 +182,11 @@ impl Instance {
 
     pub(crate) fn last_copy_was_damaged(&self) -> &AtomicBool {
         &self.inner.last_copy_was_damaged
+    }
+
+    /// How many times in a row a source has refused to resume a copy.
+    pub(crate) fn refused_resumes(&self) -> &AtomicU32 {
+        &self.inner.refused_resumes
     }
 
     pub(crate) fn old_server(&self) -> Option<&crate::OldServer> {

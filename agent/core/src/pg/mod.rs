@@ -3,7 +3,9 @@
 mod control_file;
 mod lsn;
 mod managed_settings;
+pub mod page;
 mod position;
+pub mod relation_file;
 mod server_log;
 mod timeline;
 

@@ -6,11 +6,13 @@ use crate::configuration::conf_text::write_conninfo;
 use crate::processes::program::Program;
 use crate::{Instance, PgError, data_directory::durable_file};
 use agent_core::view::Upstream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 /// Configuration is for its owner alone.
 const CONF_MODE: u32 = 0o600;
+/// After this many errors other than an outage, an interrupted copy is discarded.
+const RESUME_TRIES: u32 = 3;
 
 impl Instance {
     /// Whether a copy has failed on a page checksum, and none has succeeded since.
@@ -24,11 +26,11 @@ impl Instance {
     ///
     /// # Errors
     /// If the data directory is not empty (set it aside first), a server or another job uses it, or the copy fails: full
-    /// disk, wrong password, source gone. What had come until then is removed at the next try.
+    /// disk, wrong password, source gone. The next call resumes the copy.
     pub async fn base_backup(
         &self,
         from: &Upstream,
-        progress: impl Fn(u64, Option<u64>) + Send,
+        progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<(), PgError> {
         let result = self.base_backup_unnoted(from, progress).await;
         self.note(result)
@@ -37,12 +39,49 @@ impl Instance {
     async fn base_backup_unnoted(
         &self,
         from: &Upstream,
-        progress: impl Fn(u64, Option<u64>) + Send,
+        progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<(), PgError> {
         let _claim = self.claim("take a base backup", "base backup")?;
         self.require_absent()?;
+        let tablespaces = self.tablespaces_of(from).await?;
+        let may_resume = self.refused_resumes().load(Ordering::Relaxed) < RESUME_TRIES;
+        let interrupted = self.interrupted_copy(tablespaces.clone()).await;
+        let copied = match interrupted.filter(|_| may_resume) {
+            Some(place) => self.resume_copy(from, &place, &progress).await.map(|()| place),
+            None => self.full_copy(from, &tablespaces, progress).await,
+        };
+        match &copied {
+            Ok(_) => self.last_copy_was_damaged().store(false, Ordering::Relaxed),
+            Err(PgError::DamagedPage { .. }) => self.last_copy_was_damaged().store(true, Ordering::Relaxed),
+            // The agent may need the same volume.
+            Err(error) if error.to_string().contains("No space left on device") => {
+                self.unfinished_place()?;
+                self.mappings(&tablespaces)?;
+            }
+            Err(PgError::Sql { .. } | PgError::File { .. } | PgError::Connect { answered: true, .. }) => {
+                self.refused_resumes().fetch_add(1, Ordering::Relaxed);
+            }
+            Err(_) => {}
+        }
+        let place = copied?;
+        self.refused_resumes().store(0, Ordering::Relaxed);
+        if from.outside {
+            self.complete_configuration(&place)?;
+        }
+        self.restore_node_files(&place)?;
+        self.finish(&place)
+    }
+
+    /// Runs `pg_basebackup` into an empty directory, and returns that.
+    async fn full_copy(
+        &self,
+        from: &Upstream,
+        tablespaces: &[String],
+        progress: impl Fn(u64, Option<u64>) + Send,
+    ) -> Result<PathBuf, PgError> {
+        self.refused_resumes().store(0, Ordering::Relaxed);
         let place = self.unfinished_place()?;
-        let mappings = self.mappings(from).await?;
+        let mappings = self.mappings(tablespaces)?;
         let credentials = self.credentials();
         let program = Program::new("pg_basebackup")
             .arg("--pgdata")
@@ -53,6 +92,7 @@ impl Instance {
             ))
             .arg("--wal-method=stream")
             .arg("--checkpoint=fast")
+            .arg("--no-clean")
             .arg("--no-password")
             .arg("--progress")
             .env("PGPASSWORD", credentials.replication_password.expose().to_owned());
@@ -71,17 +111,10 @@ impl Instance {
                 None => false,
             })
             .await;
-        let is_damaged =
-            matches!(&copied, Err(PgError::Program { said, .. }) if said.contains(CHECKSUM_FAILURE));
-        if is_damaged || copied.is_ok() {
-            self.last_copy_was_damaged().store(is_damaged, Ordering::Relaxed);
+        if matches!(&copied, Err(PgError::Program { said, .. }) if said.contains(CHECKSUM_FAILURE)) {
+            self.last_copy_was_damaged().store(true, Ordering::Relaxed);
         }
-        copied?;
-        if from.outside {
-            self.complete_configuration(&place)?;
-        }
-        self.restore_node_files(&place)?;
-        self.finish(&place)
+        copied.map(|_| place)
     }
 
     /// Debian's servers keep their configuration elsewhere, and a copy has none.
@@ -98,15 +131,15 @@ impl Instance {
 }
 
 impl Instance {
-    /// Where the source's tablespaces go, in the words of `pg_basebackup`.
-    async fn mappings(&self, from: &Upstream) -> Result<Vec<String>, PgError> {
+    /// Empties the directories for the source's `tablespaces`, and returns the options of `pg_basebackup` for them.
+    fn mappings(&self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
         let mut mappings = Vec::new();
-        for location in self.tablespaces_of(from).await? {
-            let place = self.place_tablespace(Path::new(&location), false)?;
+        for location in tablespaces {
+            let place = self.place_tablespace(Path::new(location), false)?;
             let escaped = |path: &str| path.replace('=', r"\=");
             mappings.push(format!(
                 "--tablespace-mapping={}={}",
-                escaped(&location),
+                escaped(location),
                 escaped(&place.display().to_string())
             ));
         }

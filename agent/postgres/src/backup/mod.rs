@@ -5,3 +5,4 @@ pub(crate) mod base_backup;
 pub(crate) mod base_backup_stream;
 pub(crate) mod merged_archive;
 pub(crate) mod program_copy;
+mod resume;

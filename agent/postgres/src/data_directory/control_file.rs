@@ -4,7 +4,7 @@
 //! checked against `pg_controldata` by the tests, and against its own checksum at every read.
 
 use crate::PgError;
-use agent_core::pg::{ControlFile, ControlState, Lsn, SystemId, TimelineId};
+use agent_core::pg::{ControlFile, ControlState, Lsn, Position, SystemId, TimelineId};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -101,18 +101,36 @@ mod offset {
     pub const CRC_18: usize = 292;
 }
 
+/// The control file `bytes` for a copy that is consistent once recovery has reached `end`. `None` if they are invalid.
+pub(crate) fn consistent_at(mut bytes: Vec<u8>, end: Position) -> Option<Vec<u8>> {
+    const IN_ARCHIVE_RECOVERY: u32 = 5;
+    let crc_at = parse(&bytes).and_then(|_| crc_offset(&bytes)).ok()?;
+    bytes[offset::STATE..][..4].copy_from_slice(&IN_ARCHIVE_RECOVERY.to_ne_bytes());
+    bytes[offset::MIN_RECOVERY..][..8].copy_from_slice(&end.lsn.0.to_ne_bytes());
+    bytes[offset::MIN_RECOVERY_TIMELINE..][..4].copy_from_slice(&end.timeline.0.to_ne_bytes());
+    let crc = crc32c::crc32c(&bytes[..crc_at]);
+    bytes[crc_at..][..4].copy_from_slice(&crc.to_ne_bytes());
+    Some(bytes)
+}
+
+fn too_short(bytes: &[u8]) -> Fault {
+    Fault::Torn(format!("the file is only {} bytes long", bytes.len()))
+}
+
+fn crc_offset(bytes: &[u8]) -> Result<usize, Fault> {
+    match number(bytes, offset::CONTROL_VERSION).ok_or_else(|| too_short(bytes))? {
+        1300 | 1700 => Ok(offset::CRC_UNTIL_17),
+        1800 => Ok(offset::CRC_18),
+        0 => Err(Fault::Torn("the file is empty".to_owned())),
+        other => Err(Fault::Layout(format!(
+            "control file version {other} is not that of PostgreSQL 13 to 18"
+        ))),
+    }
+}
+
 fn parse(bytes: &[u8]) -> Result<ControlData, Fault> {
-    let short = || Fault::Torn(format!("the file is only {} bytes long", bytes.len()));
-    let crc_at = match number(bytes, offset::CONTROL_VERSION).ok_or_else(short)? {
-        1300 | 1700 => offset::CRC_UNTIL_17,
-        1800 => offset::CRC_18,
-        0 => return Err(Fault::Torn("the file is empty".to_owned())),
-        other => {
-            return Err(Fault::Layout(format!(
-                "control file version {other} is not that of PostgreSQL 13 to 18"
-            )));
-        }
-    };
+    let short = || too_short(bytes);
+    let crc_at = crc_offset(bytes)?;
     let crc = number(bytes, crc_at).ok_or_else(short)?;
     if crc32c::crc32c(&bytes[..crc_at]) != crc {
         return Err(Fault::Torn("incorrect checksum".to_owned()));

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// The ending of a data directory in the making. Nothing of value ever lies under that name: what is found there is
 /// left of an attempt that did not end, and is removed.
-pub(super) const UNFINISHED: &str = ".pgctl-new";
+pub(crate) const UNFINISHED: &str = ".pgctl-new";
 /// The locale that sorts the same on every machine and knows all of Unicode, and the one that is everywhere.
 const LOCALES: [&str; 2] = ["C.UTF-8", "C"];
 

@@ -244,6 +244,31 @@ impl Instance {
         Ok(copy)
     }
 
+    /// Links the unfinished copy `place` to its own copies of the source's `tablespaces`, and removes any other.
+    pub(crate) fn link_tablespaces(
+        &self,
+        place: &Path,
+        tablespaces: &[(u32, String)],
+    ) -> Result<(), PgError> {
+        let mut copies = Vec::new();
+        for (oid, location) in tablespaces {
+            let link = place.join(LINKS).join(oid.to_string());
+            copies.push((link, self.place_tablespace(Path::new(location), true)?));
+        }
+        for space in spaces(place)? {
+            let is_own = space.location.ends_with(self.incoming());
+            if is_own && !copies.iter().any(|(_, copy)| *copy == space.location) {
+                remove_tree(&space.location)?;
+            }
+            durable_file::remove(&space.link)?;
+        }
+        for (link, copy) in copies {
+            remove_tree(&link)?;
+            os_account::symlink(&copy, &link).map_err(PgError::file("create", &link))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn remove_unfinished_tablespaces(&self, place: &Path) -> Result<(), PgError> {
         remove_unfinished(place, &self.incoming(), self.major())
     }

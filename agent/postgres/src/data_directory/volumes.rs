@@ -55,7 +55,7 @@ fn is_mounted(mountinfo: &str, path: &Path) -> bool {
 }
 
 /// The space used below `path`, without temporary files. A running server may delete files concurrently.
-fn disk_usage(path: &Path) -> io::Result<u64> {
+pub(crate) fn disk_usage(path: &Path) -> io::Result<u64> {
     let measure = || -> io::Result<u64> {
         let metadata = fs::symlink_metadata(path)?;
         let mut bytes = metadata.blocks() * 512;

@@ -5,8 +5,8 @@ use super::index::{self, Digest, Run};
 use super::map::BlockMap;
 use super::{BLOCK, MANIFEST};
 use crate::increment::{self, HeaderReader};
-use crate::relation_file;
 use crate::tar::{Entry, EntryKind, Visitor};
+use agent_core::pg::relation_file;
 use std::collections::{HashMap, VecDeque};
 
 /// The maximum size of a part before compression.

@@ -2,11 +2,8 @@
 
 use crate::tar::Entry;
 use agent_core::pg::Lsn;
+use agent_core::pg::page::{PAGE, PAGES_OF_FILE, first_page, is_intact};
 
-/// Bytes of a page, where it is the default; of other sizes nothing is said.
-const PAGE: usize = 8192;
-/// Pages of one file: a larger relation has several.
-const PAGES_OF_FILE: u32 = 131_072;
 /// Where the control file says how large pages are and whether they have checksums; the same in every version from 13 to 18.
 const CONTROL_PAGE_SIZE: usize = 224;
 const CONTROL_CHECKSUMS: usize = 252;
@@ -90,15 +87,11 @@ impl Pages {
     fn look(&mut self, path: &str, page: &[u8]) {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
-        let two = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
-        let four = |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
-        let changed = Lsn(u64::from(four(0)) << 32 | u64::from(four(4)));
-        // A page that was never used has no end of its line pointers.
-        if two(14) == 0 || changed >= self.begun {
+        let Some(is_intact) = is_intact(page, number, self.begun) else {
             return;
-        }
+        };
         self.seen += 1;
-        if checksum(page, number) != two(8) {
+        if !is_intact {
             self.all_bad += 1;
             if self.bad.len() < NAMED {
                 self.bad
@@ -122,79 +115,11 @@ impl Pages {
     }
 }
 
-/// The number of the first page in a file of a relation; `None` for every other file.
-fn first_page(path: &str) -> Option<u32> {
-    crate::relation_file::parse(path).map(|file| file.segment.wrapping_mul(PAGES_OF_FILE))
-}
-
-const SUMS: usize = 32;
-const PRIME: u32 = 16_777_619;
-/// Where the checksums begin, so that a page of zeros has one of its own (PostgreSQL's checksum_impl.h).
-const OFFSETS: [u32; SUMS] = [
-    0x5B1F_36E9,
-    0xB852_5960,
-    0x02AB_50AA,
-    0x1DE6_6D2A,
-    0x79FF_467A,
-    0x9BB9_F8A3,
-    0x217E_7CD2,
-    0x83E1_3D2C,
-    0xF8D4_474F,
-    0xE39E_B970,
-    0x42C6_AE16,
-    0x9932_16FA,
-    0x7B09_3B5D,
-    0x98DA_FF3C,
-    0xF718_902A,
-    0x0B1C_9CDB,
-    0xE58F_764B,
-    0x1876_36BC,
-    0x5D7B_3BB1,
-    0xE73D_E7DE,
-    0x92BE_C979,
-    0xCCA6_C0B2,
-    0x304A_0979,
-    0x85AA_43D4,
-    0x7831_25BB,
-    0x6CA8_EAA2,
-    0xE407_EAC6,
-    0x4B5C_FC3E,
-    0x9FBF_8C76,
-    0x15CA_20BE,
-    0xF2CA_9FD3,
-    0x959B_D756,
-];
-
-/// The checksum that page `number` of its relation should have: that of its content with the field itself as zero.
-fn checksum(page: &[u8], number: u32) -> u16 {
-    let mut sums = OFFSETS;
-    let mix = |sum: u32, value: u32| {
-        let mixed = sum ^ value;
-        mixed.wrapping_mul(PRIME) ^ (mixed >> 17)
-    };
-    for (row, words) in page.chunks_exact(4 * SUMS).enumerate() {
-        for (column, bytes) in words.chunks_exact(4).enumerate() {
-            let mut word = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-            if (row, column) == (0, 2) {
-                // The checksum's own two bytes.
-                word &= 0xFFFF_0000;
-            }
-            sums[column] = mix(sums[column], word);
-        }
-    }
-    for _ in 0..2 {
-        for sum in &mut sums {
-            *sum = mix(*sum, 0);
-        }
-    }
-    let folded = sums.iter().fold(0, |folded, sum| folded ^ sum) ^ number;
-    u16::try_from(folded % 65_535 + 1).unwrap_or(u16::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::tar::EntryKind;
+    use agent_core::pg::page::checksum;
 
     fn entry(path: &str) -> Entry {
         Entry {

@@ -2,14 +2,15 @@
 
 /// A file with the pages of a relation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RelationFile {
+pub struct RelationFile {
     /// A fork has one file per gigabyte.
     pub segment: u32,
     pub is_main_fork: bool,
 }
 
 /// `None` for every other file in a data directory.
-pub(crate) fn parse(path: &str) -> Option<RelationFile> {
+#[must_use]
+pub fn parse(path: &str) -> Option<RelationFile> {
     let (directory, name) = path.rsplit_once('/')?;
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let has_relations = match directory.split('/').collect::<Vec<_>>().as_slice() {

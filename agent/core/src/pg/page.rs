@@ -1,0 +1,91 @@
+//! Data page checksums, as the server computes them.
+
+use super::{Lsn, relation_file};
+
+/// The default page size, in bytes. Pages of other sizes are not verified.
+pub const PAGE: usize = 8192;
+/// Pages in one file of a relation.
+pub const PAGES_OF_FILE: u32 = 131_072;
+
+/// The number of the first page in a file of a relation; `None` for every other file.
+#[must_use]
+pub fn first_page(path: &str) -> Option<u32> {
+    relation_file::parse(path).map(|file| file.segment.wrapping_mul(PAGES_OF_FILE))
+}
+
+/// Whether page `number` of a relation has a valid checksum. `None` for an unused page, and for one that was changed
+/// after `backup_start`: that may be torn, and the WAL repairs it.
+#[inline]
+#[must_use]
+pub fn is_intact(page: &[u8], number: u32, backup_start: Lsn) -> Option<bool> {
+    let two = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
+    let four = |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
+    let changed = Lsn(u64::from(four(0)) << 32 | u64::from(four(4)));
+    (two(14) != 0 && changed < backup_start).then(|| checksum(page, number) == two(8))
+}
+
+const SUMS: usize = 32;
+const PRIME: u32 = 16_777_619;
+/// Where the checksums begin, so that a page of zeros has one of its own (PostgreSQL's checksum_impl.h).
+const OFFSETS: [u32; SUMS] = [
+    0x5B1F_36E9,
+    0xB852_5960,
+    0x02AB_50AA,
+    0x1DE6_6D2A,
+    0x79FF_467A,
+    0x9BB9_F8A3,
+    0x217E_7CD2,
+    0x83E1_3D2C,
+    0xF8D4_474F,
+    0xE39E_B970,
+    0x42C6_AE16,
+    0x9932_16FA,
+    0x7B09_3B5D,
+    0x98DA_FF3C,
+    0xF718_902A,
+    0x0B1C_9CDB,
+    0xE58F_764B,
+    0x1876_36BC,
+    0x5D7B_3BB1,
+    0xE73D_E7DE,
+    0x92BE_C979,
+    0xCCA6_C0B2,
+    0x304A_0979,
+    0x85AA_43D4,
+    0x7831_25BB,
+    0x6CA8_EAA2,
+    0xE407_EAC6,
+    0x4B5C_FC3E,
+    0x9FBF_8C76,
+    0x15CA_20BE,
+    0xF2CA_9FD3,
+    0x959B_D756,
+];
+
+/// The checksum that page `number` of its relation should have: that of its content with the field itself as zero.
+#[inline]
+#[must_use]
+pub fn checksum(page: &[u8], number: u32) -> u16 {
+    let mut sums = OFFSETS;
+    let mix = |sum: u32, value: u32| {
+        let mixed = sum ^ value;
+        mixed.wrapping_mul(PRIME) ^ (mixed >> 17)
+    };
+    for (row, words) in page.chunks_exact(4 * SUMS).enumerate() {
+        for (column, bytes) in words.chunks_exact(4).enumerate() {
+            let mut word = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
+            if (row, column) == (0, 2) {
+                // The checksum's own two bytes.
+                word &= 0xFFFF_0000;
+            }
+            sums[column] = mix(sums[column], word);
+        }
+    }
+    for _ in 0..2 {
+        for sum in &mut sums {
+            *sum = mix(*sum, 0);
+        }
+    }
+    let folded = sums.iter().fold(0, |folded, sum| folded ^ sum) ^ number;
+    u16::try_from(folded % 65_535 + 1).unwrap_or(u16::MAX)
+}

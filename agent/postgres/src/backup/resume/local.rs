@@ -1,0 +1,148 @@
+//! The files of the unfinished copy. All access is on a blocking thread, with the rights of the server's account.
+
+use super::CHUNK;
+use super::source::Entry;
+use crate::PgError;
+use crate::data_directory::tablespaces::spaces;
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+pub(super) const FILE_MODE: u32 = 0o600;
+const DIRECTORY_MODE: u32 = 0o700;
+
+pub(super) struct Local {
+    root: PathBuf,
+}
+
+fn create_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(DIRECTORY_MODE)
+        .create(path)
+}
+
+fn open_for_writing(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(FILE_MODE)
+        .open(path)
+}
+
+impl Local {
+    pub fn new(root: &Path) -> Local {
+        Local {
+            root: root.to_owned(),
+        }
+    }
+
+    async fn at<T: Send + 'static>(
+        &self,
+        action: &'static str,
+        path: impl AsRef<Path>,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, PgError> {
+        let path = self.root.join(path);
+        let own = path.clone();
+        let result = tokio::task::spawn_blocking(move || os_account::scope(|| work(&own))).await;
+        result
+            .unwrap_or_else(|error| Err(io::Error::other(error)))
+            .map_err(PgError::file(action, &path))
+    }
+
+    /// Leaves only `entries` in `directory`, and creates those that are directories.
+    pub async fn mirror(&self, directory: String, entries: Vec<Entry>) -> Result<(), PgError> {
+        let keeps_links = directory == "pg_tblspc";
+        self.at("update directory", directory, move |path| {
+            let wanted: BTreeMap<&str, bool> =
+                entries.iter().map(|it| (it.name(), it.is_directory)).collect();
+            for found in fs::read_dir(path)? {
+                let found = found?;
+                let kind = found.file_type()?;
+                let keep = match found.file_name().to_str().and_then(|name| wanted.get(name)) {
+                    Some(true) => kind.is_dir() || (keeps_links && kind.is_symlink()),
+                    Some(false) => kind.is_file(),
+                    None => false,
+                };
+                match (keep, kind.is_dir()) {
+                    (true, _) => {}
+                    (false, true) => fs::remove_dir_all(found.path())?,
+                    (false, false) => fs::remove_file(found.path())?,
+                }
+            }
+            let mut directories = entries.iter().filter(|entry| entry.is_directory);
+            directories.try_for_each(|entry| create_directory(&path.join(entry.name())))
+        })
+        .await
+    }
+
+    /// The chunk at `offset` and its SHA-256; `None` if the file does not reach it.
+    pub async fn read(&self, path: String, offset: u64) -> Result<Option<(Vec<u8>, Vec<u8>)>, PgError> {
+        self.at("read", path, move |path| {
+            let mut file = match File::open(path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+                file => file?,
+            };
+            file.seek(SeekFrom::Start(offset))?;
+            let mut chunk = Vec::new();
+            file.take(CHUNK).read_to_end(&mut chunk)?;
+            let digest = Sha256::digest(&chunk).to_vec();
+            Ok((!chunk.is_empty()).then_some((chunk, digest)))
+        })
+        .await
+    }
+
+    /// Writes `content` at `offset`, and sets the file's length to `end`.
+    pub async fn update(
+        &self,
+        path: String,
+        offset: u64,
+        content: Option<Vec<u8>>,
+        end: Option<u64>,
+    ) -> Result<(), PgError> {
+        if content.is_none() && end.is_none() {
+            return Ok(());
+        }
+        self.at("write", path, move |path| {
+            let file = open_for_writing(path)?;
+            file.write_all_at(&content.unwrap_or_default(), offset)?;
+            end.map_or(Ok(()), |end| file.set_len(end))
+        })
+        .await
+    }
+
+    pub async fn remove(&self, path: String) -> Result<(), PgError> {
+        self.at("remove", path, |path| match fs::remove_file(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result,
+        })
+        .await
+    }
+
+    /// The source archives its own WAL.
+    pub async fn mark_archived(&self, name: String) -> Result<(), PgError> {
+        self.at("write", "pg_wal/archive_status", move |directory| {
+            create_directory(directory)?;
+            open_for_writing(&directory.join(format!("{name}.done"))).map(drop)
+        })
+        .await
+    }
+
+    /// Flushes the file systems of the copy and its tablespaces.
+    pub async fn flush(&self) -> Result<(), PgError> {
+        let locations = spaces(&self.root)?.into_iter().map(|space| space.location);
+        for location in locations.chain([self.root.clone()]).collect::<Vec<_>>() {
+            self.at("flush", location, |path| {
+                Ok(nix::unistd::syncfs(File::open(path)?)?)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,305 @@
+//! Completes an interrupted copy of a running server, and transfers only what differs.
+//!
+//! The result is a new base backup that begins at the source's latest checkpoint. Nothing from the earlier attempt is
+//! trusted: a chunk is kept only if the source has the same bytes now. Full-page writes since that checkpoint repair
+//! what changes during the copy, and recovery is consistent at the source's WAL position after the last read.
+//!
+//! The source is read through the functions that `pg_rewind` needs, in one session, so a restart of the source fails the
+//! attempt.
+
+mod local;
+mod source;
+
+use crate::data_directory::control_file;
+use crate::data_directory::durable_file;
+use crate::data_directory::initdb::UNFINISHED;
+use crate::data_directory::volumes::disk_usage;
+use crate::wal::wal_files::{parse_segment_name, segment_name};
+use crate::{Instance, PgError};
+use agent_core::pg::page::{PAGE, first_page, is_intact};
+use agent_core::pg::{Lsn, TimelineId};
+use agent_core::units::Size;
+use agent_core::view::Upstream;
+use futures::{StreamExt, stream};
+use local::Local;
+use source::{Checkpoint, Chunk, Entry, Source};
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+const DOING: &str = "resume the copy";
+/// The unit of comparison, in bytes.
+const CHUNK: u64 = 1 << 20;
+/// Chunks that are requested ahead.
+const IN_FLIGHT: usize = 8;
+/// With fewer bytes, starting over is as fast.
+const WORTH_RESUMING: u64 = 8 << 20;
+/// The source keeps a WAL segment at least until its next checkpoint has ended.
+const WAL_POLL: Duration = Duration::from_millis(500);
+
+/// Directories that a base backup contains empty.
+const EMPTIED: [&str; 8] = [
+    "pg_dynshmem",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    "pg_wal",
+];
+/// Prefixes of the names that a base backup omits. The control file is copied last.
+const OMITTED: [&str; 10] = [
+    ".s.PGSQL.",
+    "backup_label",
+    "backup_manifest",
+    "current_logfiles.tmp",
+    "pg_control",
+    "pg_internal.init",
+    "pgsql_tmp",
+    "postgresql.auto.conf.tmp",
+    "postmaster.",
+    "tablespace_map",
+];
+
+impl Instance {
+    /// The directory of an interrupted copy, if enough has arrived. `tablespaces` are the source's locations.
+    pub(super) async fn interrupted_copy(&self, tablespaces: Vec<String>) -> Option<PathBuf> {
+        let measured = self.off_thread(move |instance| {
+            let place = instance.config().beside(UNFINISHED);
+            // A link means that the copy was being moved into place.
+            if !place.is_dir() || place.is_symlink() || place.join("pg_wal").is_symlink() {
+                return Ok(None);
+            }
+            let mut directories = vec![place.join("base")];
+            for location in &tablespaces {
+                directories.push(instance.place_tablespace(Path::new(location), true)?);
+            }
+            let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
+            Ok((bytes >= WORTH_RESUMING).then_some(place))
+        });
+        // The next full copy reports what is wrong with a tablespace.
+        measured.await.ok().flatten()
+    }
+
+    /// Makes `place` a base backup of `from`, with its WAL, on disk.
+    pub(super) async fn resume_copy(
+        &self,
+        from: &Upstream,
+        place: &Path,
+        progress: &(impl Fn(u64, Option<u64>) + Sync),
+    ) -> Result<(), PgError> {
+        let source = Source::open(self.open_source(from).await?).await?;
+        source.request_checkpoint().await?;
+        let start = source.checkpoint().await?;
+        let copy = Transfer {
+            source,
+            local: Local::new(place),
+            // If a second source is damaged too, a standby is better than none.
+            verifies_before: (start.has_checksums && !self.copy_found_damage()).then_some(start.redo),
+            fetched: AtomicU64::new(0),
+        };
+        copy.local.mirror(String::new(), copy.list("").await?).await?;
+        copy.local.mirror("pg_wal".to_owned(), Vec::new()).await?;
+        let mut next = Lsn(start.redo.0 - start.redo.0 % start.segment_size);
+        let files = async {
+            let files = copy.mirror_directories(self, place).await?;
+            let total = files.iter().map(|file| file.size).sum();
+            copy.files(&files, |done| progress(done, Some(total))).await?;
+            Ok::<u64, PgError>(total)
+        };
+        let total = tokio::select! {
+            total = files => total?,
+            Err(error) = copy.follow_wal(&start, &mut next) => return Err(error),
+        };
+        let fetched = Size(copy.fetched.load(Ordering::Relaxed));
+        copy.complete(&start, next, place).await?;
+        tracing::info!(%fetched, total = %Size(total), "resumed an interrupted copy");
+        Ok(())
+    }
+}
+
+struct Transfer {
+    source: Source,
+    local: Local,
+    /// Pages with an older LSN must have a valid checksum.
+    verifies_before: Option<Lsn>,
+    /// Bytes that differed, including WAL.
+    fetched: AtomicU64,
+}
+
+impl Transfer {
+    /// The entries of a directory that belong in a base backup.
+    async fn list(&self, directory: &str) -> Result<Vec<Entry>, PgError> {
+        if EMPTIED.contains(&directory) {
+            return Ok(Vec::new());
+        }
+        let mut entries = self.source.list(directory).await?;
+        entries.retain(|entry| !OMITTED.iter().any(|prefix| entry.name().starts_with(prefix)));
+        Ok(entries)
+    }
+
+    /// Creates the source's directories, removes what the source does not have, and returns its files.
+    async fn mirror_directories(&self, instance: &Instance, place: &Path) -> Result<Vec<Entry>, PgError> {
+        let tablespaces = self.source.tablespaces().await?;
+        let links: Vec<String> = tablespaces
+            .iter()
+            .map(|(oid, _)| format!("pg_tblspc/{oid}"))
+            .collect();
+        let (place, linked) = (place.to_owned(), tablespaces.clone());
+        instance
+            .off_thread(move |instance| instance.link_tablespaces(&place, &linked))
+            .await?;
+        let (mut files, mut directories) = (Vec::new(), vec![String::new()]);
+        while let Some(directory) = directories.pop() {
+            let mut entries = self.list(&directory).await?;
+            if links.contains(&directory) {
+                // A tablespace's location can also hold other servers' data, and data that was set aside.
+                let own = format!("PG_{}_", instance.major());
+                let is_version = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit());
+                entries.retain(|entry| entry.name().strip_prefix(&own).is_some_and(is_version));
+            }
+            // WAL is arriving there.
+            if directory != "pg_wal" {
+                self.local.mirror(directory, entries.clone()).await?;
+            }
+            for entry in entries {
+                match entry.is_directory {
+                    true => directories.push(entry.path),
+                    false => files.push(entry),
+                }
+            }
+        }
+        if self.source.tablespaces().await? != tablespaces {
+            return Err(PgError::Sql {
+                doing: DOING,
+                why: "a tablespace was created or dropped meanwhile".to_owned(),
+            });
+        }
+        Ok(files)
+    }
+
+    /// Compares one chunk, and verifies its pages.
+    async fn chunk(&self, path: &str, offset: u64) -> Result<Option<Chunk>, PgError> {
+        let (local, digest) = self.local.read(path.to_owned(), offset).await?.unzip();
+        let mut block = 0;
+        // A read can overlap a write.
+        for _ in 0..2 {
+            let chunk = self.source.read(path, offset, digest.clone()).await?;
+            let content = chunk
+                .as_ref()
+                .and_then(|chunk| chunk.content.as_ref().or(local.as_ref()));
+            match content.and_then(|content| self.damaged_block(path, offset, content)) {
+                Some(damaged) => block = damaged,
+                None => return Ok(chunk),
+            }
+        }
+        let path = path.to_owned();
+        Err(PgError::DamagedPage { path, block })
+    }
+
+    fn damaged_block(&self, path: &str, offset: u64, content: &[u8]) -> Option<u32> {
+        let (start, first) = (self.verifies_before?, first_page(path)?);
+        let blocks = u32::try_from(offset / PAGE as u64).ok()?..;
+        let mut pages = blocks.zip(content.chunks_exact(PAGE));
+        let damaged =
+            pages.find(|(block, page)| is_intact(page, first.wrapping_add(*block), start) == Some(false));
+        damaged.map(|(block, _)| block)
+    }
+
+    /// Makes the local files equal to the source's. Returns false if one of them has vanished.
+    async fn files(&self, files: &[Entry], progress: impl Fn(u64)) -> Result<bool, PgError> {
+        // The last chunk is never full by the listed size, so it finds the end of a file that was replaced meanwhile.
+        let chunks = (0..files.len()).flat_map(|index| {
+            let last = files[index].size / CHUNK;
+            (0..=last).map(move |number| (index, number * CHUNK, number == last))
+        });
+        let compare = |(index, offset, is_last): (usize, u64, bool)| async move {
+            let chunk = self.chunk(&files[index].path, offset).await?;
+            Ok::<_, PgError>((index, offset, is_last, chunk))
+        };
+        let mut answers = stream::iter(chunks).map(compare).buffered(IN_FLIGHT);
+        let (mut ended, mut all_exist, mut done) = (None, true, 0);
+        while let Some(answer) = answers.next().await {
+            let (index, offset, is_last, chunk) = answer?;
+            if ended == Some(index) {
+                continue;
+            }
+            let path = files[index].path.clone();
+            let Some(Chunk { length, content }) = chunk else {
+                (ended, all_exist) = (Some(index), false);
+                self.local.remove(path).await?;
+                continue;
+            };
+            let end = (is_last || length < CHUNK).then_some(offset + length);
+            ended = end.map(|_| index);
+            self.fetched
+                .fetch_add(content.as_ref().map_or(0, |_| length), Ordering::Relaxed);
+            self.local.update(path, offset, content, end).await?;
+            done += length;
+            progress(done);
+        }
+        Ok(all_exist)
+    }
+
+    /// Copies each WAL segment as soon as it is complete. `next` is the first one that is missing.
+    async fn follow_wal(&self, start: &Checkpoint, next: &mut Lsn) -> Result<Infallible, PgError> {
+        loop {
+            let position = self.source.position().await?;
+            while next.0 + start.segment_size <= position.lsn.0 {
+                self.segment(start, *next, true).await?;
+                next.0 += start.segment_size;
+            }
+            tokio::time::sleep(WAL_POLL).await;
+        }
+    }
+
+    /// Copies the segment that begins at `lsn`, on every timeline that has it.
+    async fn segment(&self, start: &Checkpoint, lsn: Lsn, is_complete: bool) -> Result<(), PgError> {
+        let name = segment_name(start.timeline, lsn, start.segment_size);
+        let mut files = self.source.segments_like(&name).await?;
+        files.retain(|file| {
+            parse_segment_name(file.name(), start.segment_size).is_some_and(|(of, _)| of >= start.timeline)
+        });
+        if files.is_empty() || !self.files(&files, |_| {}).await? {
+            return Err(PgError::Sql {
+                doing: DOING,
+                why: format!("the source has already removed WAL segment {name}"),
+            });
+        }
+        for file in files.iter().filter(|_| is_complete) {
+            self.local.mark_archived(file.name().to_owned()).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the control file, the remaining WAL and the backup label.
+    async fn complete(&self, start: &Checkpoint, mut next: Lsn, place: &Path) -> Result<(), PgError> {
+        let (control, end) = self.source.control_file().await?;
+        // It fails if full-page writes were turned off meanwhile.
+        self.source.checkpoint().await?;
+        while next < end.lsn {
+            let following = Lsn(next.0 + start.segment_size);
+            self.segment(start, next, following <= end.lsn).await?;
+            next = following;
+        }
+        if end.timeline > TimelineId(1) {
+            let name = format!("{:08X}.history", end.timeline.0);
+            self.files(&[Entry::file(format!("pg_wal/{name}"))], |_| {})
+                .await?;
+            self.local.mark_archived(name).await?;
+        }
+        // The label of a backup from a standby, whose end is the control file's minimum recovery point.
+        let label = format!(
+            "START WAL LOCATION: {} (file {})\nCHECKPOINT LOCATION: {}\nBACKUP METHOD: streamed\n\
+             BACKUP FROM: standby\n",
+            start.redo,
+            segment_name(start.timeline, start.redo, start.segment_size),
+            start.location
+        );
+        self.local.flush().await?;
+        durable_file::replace(&place.join("backup_label"), label, local::FILE_MODE)?;
+        durable_file::replace(&control_file::path_in(place), control, local::FILE_MODE).map(drop)
+    }
+}

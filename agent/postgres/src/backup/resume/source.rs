@@ -1,0 +1,221 @@
+//! Reads the files of a running server through SQL.
+
+use super::CHUNK;
+use crate::data_directory::control_file;
+use crate::sql::session::Session;
+use crate::sql::status_query::timeline_of_walfile;
+use crate::{PgError, sql_literal};
+use agent_core::pg::{Lsn, Position, TimelineId};
+use std::str::FromStr;
+use std::time::Duration;
+use tokio_postgres::Statement;
+
+const DOING: &str = "read the files of the source server";
+const WITHIN: Duration = Duration::from_secs(120);
+const CHECKPOINT_WITHIN: Duration = Duration::from_secs(3_600);
+/// A read of the control file can overlap a write.
+const CONTROL_FILE_TRIES: usize = 5;
+
+/// A file or a directory. Symbolic links are followed.
+#[derive(Debug, Clone)]
+pub(super) struct Entry {
+    /// Relative to the data directory.
+    pub path: String,
+    pub size: u64,
+    pub is_directory: bool,
+}
+
+impl Entry {
+    /// A file that fits into one chunk.
+    pub fn file(path: String) -> Entry {
+        Entry {
+            path,
+            size: 0,
+            is_directory: false,
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        self.path.rsplit('/').next().unwrap_or_default()
+    }
+}
+
+pub(super) struct Chunk {
+    pub length: u64,
+    /// `None` if the local file has the same bytes.
+    pub content: Option<Vec<u8>>,
+}
+
+pub(super) struct Checkpoint {
+    pub location: Lsn,
+    pub redo: Lsn,
+    pub timeline: TimelineId,
+    pub segment_size: u64,
+    /// Whether data pages have checksums, and the default size.
+    pub has_checksums: bool,
+}
+
+pub(super) struct Source {
+    session: Session,
+    read: Statement,
+}
+
+type Row = Vec<Option<String>>;
+
+fn failure(why: impl ToString) -> PgError {
+    let why = why.to_string();
+    PgError::Sql { doing: DOING, why }
+}
+
+fn column<T: FromStr>(row: &Row, index: usize) -> Result<T, PgError> {
+    let value = row.get(index).and_then(|text| text.as_deref()?.parse().ok());
+    value.ok_or_else(|| failure(format!("unexpected result {row:?}")))
+}
+
+impl Source {
+    pub async fn open(session: Session) -> Result<Source, PgError> {
+        let settings = "SET statement_timeout = 0; SET search_path = pg_catalog";
+        session.execute(DOING, settings, WITHIN).await?;
+        // OFFSET makes the server read the chunk only once.
+        let sql = "SELECT length(chunk), \
+                   CASE WHEN $4::bytea IS NULL THEN chunk WHEN sha256(chunk) <> $4::bytea THEN chunk END \
+                   FROM (SELECT pg_read_binary_file($1::text, $2::int8, $3::int8, true) AS chunk OFFSET 0) AS file";
+        let read = session.prepare(DOING, sql, WITHIN).await?;
+        Ok(Source { session, read })
+    }
+
+    async fn row(&self, sql: &str) -> Result<Row, PgError> {
+        let rows = self.session.rows(DOING, sql, WITHIN).await?;
+        Ok(rows.into_iter().next().unwrap_or_default())
+    }
+
+    /// A recent checkpoint shortens the WAL that the copy needs. Not every source allows this role to request one.
+    pub async fn request_checkpoint(&self) -> Result<(), PgError> {
+        match self.session.execute(DOING, "CHECKPOINT", CHECKPOINT_WITHIN).await {
+            Err(error) if error.is_denied() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// The latest checkpoint or restartpoint.
+    pub async fn checkpoint(&self) -> Result<Checkpoint, PgError> {
+        let sql = "SELECT checkpoint_lsn, redo_lsn, timeline_id, bytes_per_wal_segment, \
+                   (full_page_writes AND current_setting('full_page_writes')::bool)::text, \
+                   (data_page_checksum_version > 0 AND database_block_size = 8192)::text \
+                   FROM pg_control_checkpoint(), pg_control_init()";
+        let row = self.row(sql).await?;
+        if !column::<bool>(&row, 4)? {
+            return Err(failure("\"full_page_writes\" is off"));
+        }
+        Ok(Checkpoint {
+            location: column(&row, 0)?,
+            redo: column(&row, 1)?,
+            timeline: TimelineId(column(&row, 2)?),
+            segment_size: column::<std::num::NonZeroU64>(&row, 3)?.get(),
+            has_checksums: column(&row, 5)?,
+        })
+    }
+
+    /// No data file contains a change after this position, and `pg_wal` has the WAL up to it.
+    pub async fn position(&self) -> Result<Position, PgError> {
+        let sql = "SELECT coalesce(flushed, min_recovery_end_lsn), pg_walfile_name(flushed), min_recovery_end_timeline \
+                   FROM (SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed \
+                   OFFSET 0) AS own, pg_control_recovery()";
+        let row = self.row(sql).await?;
+        let timeline = match row
+            .get(1)
+            .and_then(Option::as_deref)
+            .and_then(timeline_of_walfile)
+        {
+            Some(timeline) => timeline,
+            None => TimelineId(column(&row, 2)?),
+        };
+        let lsn = column(&row, 0)?;
+        Ok(Position { timeline, lsn })
+    }
+
+    /// The control file for a copy whose last file has been read, and the position at which that copy is consistent.
+    pub async fn control_file(&self) -> Result<(Vec<u8>, Position), PgError> {
+        for _ in 0..CONTROL_FILE_TRIES {
+            let chunk = self.read("global/pg_control", 0, None).await?;
+            let end = self.position().await?;
+            let patched = chunk.and_then(|chunk| control_file::consistent_at(chunk.content?, end));
+            if let Some(patched) = patched {
+                return Ok((patched, end));
+            }
+        }
+        Err(failure("the control file is invalid"))
+    }
+
+    /// The OID and the location of each tablespace outside the data directory.
+    pub async fn tablespaces(&self) -> Result<Vec<(u32, String)>, PgError> {
+        let sql = "SELECT name, location FROM (SELECT name FROM pg_ls_dir('pg_tblspc', false, false) AS name \
+                   WHERE name ~ '^[0-9]+$' OFFSET 0) AS links, pg_tablespace_location(name::oid) AS location \
+                   WHERE location LIKE '/%' ORDER BY 1";
+        let rows = self.session.rows(DOING, sql, WITHIN).await?;
+        rows.iter()
+            .map(|row| Ok((column(row, 0)?, column(row, 1)?)))
+            .collect()
+    }
+
+    /// `directory` is empty for the data directory.
+    pub async fn list(&self, directory: &str) -> Result<Vec<Entry>, PgError> {
+        self.list_where(directory, "true").await
+    }
+
+    /// The WAL segments that differ from `name` only in their timeline.
+    pub async fn segments_like(&self, name: &str) -> Result<Vec<Entry>, PgError> {
+        let condition = format!("substr(name, 9) = substr({}, 9)", sql_literal(name));
+        self.list_where("pg_wal", &condition).await
+    }
+
+    async fn list_where(&self, directory: &str, condition: &str) -> Result<Vec<Entry>, PgError> {
+        let prefix = match directory {
+            "" => String::new(),
+            directory => format!("{directory}/"),
+        };
+        let sql = format!(
+            "SELECT name, size, isdir::text FROM pg_ls_dir({}, true, false) AS name, pg_stat_file({} || name, true) \
+             WHERE {condition} AND size IS NOT NULL",
+            sql_literal(if directory.is_empty() { "." } else { directory }),
+            sql_literal(&prefix)
+        );
+        let entry = |row: &Row| {
+            let name: String = column(row, 0)?;
+            if name.contains('/') || matches!(name.as_str(), "" | "." | "..") {
+                return Err(failure(format!("invalid file name {name:?}")));
+            }
+            Ok(Entry {
+                path: format!("{prefix}{name}"),
+                size: column(row, 1)?,
+                is_directory: column(row, 2)?,
+            })
+        };
+        self.session
+            .rows(DOING, &sql, WITHIN)
+            .await?
+            .iter()
+            .map(entry)
+            .collect()
+    }
+
+    /// The chunk at `offset`, whose local copy has the SHA-256 `digest`. `None` if the file no longer exists.
+    pub async fn read(
+        &self,
+        path: &str,
+        offset: u64,
+        digest: Option<Vec<u8>>,
+    ) -> Result<Option<Chunk>, PgError> {
+        let (offset, length) = (offset.cast_signed(), CHUNK.cast_signed());
+        let row = self
+            .session
+            .query_one(DOING, &self.read, &[&path, &offset, &length, &digest], WITHIN)
+            .await?;
+        let length: Option<i32> = row.try_get(0).map_err(failure)?;
+        let content = row.try_get(1).map_err(failure)?;
+        Ok(length.map(|length| Chunk {
+            length: length.unsigned_abs().into(),
+            content,
+        }))
+    }
+}

@@ -1,0 +1,212 @@
+//! A copy of a running server that is interrupted and resumed.
+
+use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
+use agent_core::pg::TimelineId;
+use agent_postgres::StopMode;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const CONTENT: &str = "SELECT md5(string_agg(id || ':' || n, ',' ORDER BY id)) \
+    FROM (TABLE public.kept UNION ALL TABLE public.busy) AS both_tables";
+
+async fn run(node: &Node, statements: &[&str]) {
+    for sql in statements {
+        node.pg.run_sql(sql).await.unwrap();
+    }
+}
+
+/// A primary with one table in a tablespace at the returned location.
+async fn source(bench: &Bench) -> (Node, PathBuf) {
+    let node = bench.primary("n1", 2).await;
+    let location = node.config.data_dir.with_file_name("fast");
+    std::fs::create_dir(&location).unwrap();
+    let (user, group) = node.pg.server_account();
+    std::os::unix::fs::chown(&location, Some(user), Some(group)).unwrap();
+    let statements = [
+        &format!("CREATE TABLESPACE fast LOCATION '{}'", location.display()),
+        "CREATE TABLE public.kept AS SELECT id, 0 AS n FROM generate_series(1, 100000) id",
+        "CREATE TABLE public.busy TABLESPACE fast AS SELECT -id AS id, 0 AS n FROM generate_series(1, 5000) id",
+        "CREATE TABLE public.dropped AS TABLE public.kept",
+        "CHECKPOINT",
+    ];
+    run(&node, &statements).await;
+    (node, location)
+}
+
+fn mapped(bench: &Bench, name: &str, locations: &[&Path]) -> Node {
+    let mut config = bench.config(name);
+    let own = config.data_dir.with_file_name("fast");
+    for location in locations {
+        config.tablespace_map.insert(location.to_path_buf(), own.clone());
+    }
+    Node::open(config)
+}
+
+/// Drops a copy as soon as the file `relation` has arrived, and returns its path in the unfinished copy.
+async fn interrupt_copy(node: &Node, from: &Node, relation: &str) -> PathBuf {
+    // Megabytes that come last, or at least keep the copy busy.
+    run(from, &["CREATE DATABASE last"]).await;
+    let file = node
+        .config
+        .data_dir
+        .with_file_name("data.pgctl-new")
+        .join(relation);
+    let arrived = async {
+        while !std::fs::metadata(&file).is_ok_and(|file| file.len() > 2 << 20) || !has_two_databases(&file) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let upstream = from.upstream("copy");
+    tokio::select! {
+        biased;
+        () = arrived => file,
+        result = node.pg.base_backup(&upstream, |_, _| {}) => panic!("the copy was not interrupted: {result:?}"),
+    }
+}
+
+fn has_two_databases(file: &Path) -> bool {
+    let base = file.ancestors().nth(2).unwrap();
+    std::fs::read_dir(base).unwrap().count() > 2
+}
+
+async fn path_of(node: &Node, table: &str) -> String {
+    node.value(&format!("SELECT pg_relation_filepath('public.{table}')"))
+        .await
+}
+
+/// Resumes the copy while `primary` keeps writing, with WAL switches and checkpoints.
+async fn resume_under_load(node: &Node, from: &Node, primary: &Node) {
+    let load = async {
+        loop {
+            let statements = [
+                "UPDATE public.busy SET n = n + 1",
+                "VACUUM public.busy",
+                "SELECT pg_switch_wal()",
+            ];
+            run(primary, &statements).await;
+            tokio::time::sleep(Duration::from_millis(400)).await;
+        }
+    };
+    let upstream = from.upstream("copy");
+    tokio::select! {
+        result = node.pg.base_backup(&upstream, |_, _| {}) => result.unwrap(),
+        () = load => {}
+    }
+}
+
+async fn assert_follows(node: &Node, primary: &Node) {
+    // The copy has the WAL that it needs.
+    node.pg.start(&conf(None)).await.unwrap();
+    node.until_standby(|_| true).await;
+    node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+    node.pg.wait_exit(PATIENCE).await.unwrap();
+    node.pg
+        .start(&conf(Some(primary.upstream("resumed"))))
+        .await
+        .unwrap();
+    node.until_streaming().await;
+    run(primary, &["UPDATE public.busy SET n = n + 1"]).await;
+    let end = primary.pg.current_wal_flush().await.unwrap();
+    node.until_standby(|view| view.replay >= end).await;
+    assert_eq!(node.value(CONTENT).await, primary.value(CONTENT).await);
+}
+
+#[test]
+fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
+    on_each_version(|bench| async move {
+        let (primary, location) = source(&bench).await;
+        let (kept, dropped) = (
+            path_of(&primary, "kept").await,
+            path_of(&primary, "dropped").await,
+        );
+        let node = mapped(&bench, "n2", &[&location]);
+        let file = interrupt_copy(&node, &primary, &kept).await;
+        // What a power loss can leave, and a file that is too long.
+        let partial = std::fs::OpenOptions::new().write(true).open(&file).unwrap();
+        partial.write_all_at(&[7; 9_000], 1 << 20).unwrap();
+        partial.write_all_at(&[7; 100], 20 << 20).unwrap();
+        run(
+            &primary,
+            &[
+                "DROP TABLE public.dropped",
+                "UPDATE public.kept SET n = 1 WHERE id < 10",
+                "CHECKPOINT",
+            ],
+        )
+        .await;
+
+        resume_under_load(&node, &primary, &primary).await;
+        let copied = std::fs::metadata(node.config.data_dir.join(&kept)).unwrap();
+        assert_eq!(
+            copied.ino(),
+            partial.metadata().unwrap().ino(),
+            "the copy started over"
+        );
+        assert!(!node.config.data_dir.join(&dropped).exists());
+        assert_follows(&node, &primary).await;
+    });
+}
+
+#[test]
+fn a_copy_resumes_from_a_standby_after_a_failover() {
+    on_each_version(|bench| async move {
+        let (first, location) = source(&bench).await;
+        let mut standbys = Vec::new();
+        for name in ["n2", "n3"] {
+            let node = mapped(&bench, name, &[&location]);
+            node.pg
+                .base_backup(&first.upstream("copy"), |_, _| {})
+                .await
+                .unwrap();
+            standbys.push(node);
+        }
+        let (second, third) = (&standbys[0], &standbys[1]);
+        let node = mapped(
+            &bench,
+            "n4",
+            &[&location, &third.config.data_dir.with_file_name("fast")],
+        );
+        let file = interrupt_copy(&node, &first, &path_of(&first, "kept").await).await;
+        let partial = std::fs::File::open(&file).unwrap();
+
+        second.pg.start(&conf(Some(first.upstream("n2")))).await.unwrap();
+        let end = first.pg.current_wal_flush().await.unwrap();
+        second.until_standby(|view| view.replay >= end).await;
+        second.pg.cut_upstream(&conf(None)).await.unwrap();
+        second.pg.promote(TimelineId(5), PATIENCE).await.unwrap();
+        third.pg.start(&conf(Some(second.upstream("n3")))).await.unwrap();
+        third.until_streaming().await;
+
+        resume_under_load(&node, third, second).await;
+        assert_eq!(partial.metadata().unwrap().nlink(), 1, "the copy started over");
+        assert_follows(&node, second).await;
+    });
+}
+
+#[test]
+fn a_resumed_copy_reports_a_damaged_page_once() {
+    on_each_version(|bench| async move {
+        let (primary, location) = source(&bench).await;
+        let kept = path_of(&primary, "kept").await;
+        let node = mapped(&bench, "n2", &[&location]);
+        interrupt_copy(&node, &primary, &kept).await;
+        let original = std::fs::OpenOptions::new()
+            .write(true)
+            .open(primary.config.data_dir.join(&kept));
+        original
+            .unwrap()
+            .write_all_at(b"damage", 200 * 8192 + 4_000)
+            .unwrap();
+
+        let upstream = primary.upstream("copy");
+        let error = node
+            .pg
+            .base_backup(&upstream, |_, _| {})
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains(&format!("\"{kept}\", block 200")), "{error}");
+        node.pg.base_backup(&upstream, |_, _| {}).await.unwrap();
+    });
+}
