@@ -5,7 +5,7 @@ use super::check_queries::{CHECKS, Check, Where, applies};
 use super::gate::MAX_TEMPLATE_BYTES;
 use super::{programs_of, room};
 use agent_core::cluster::{ClusterState, Transfer, UPGRADE_LEVEL};
-use agent_core::view::ClusterView;
+use agent_core::view::{ClusterView, WatchdogState};
 use agent_ports::{SchemaServer, SqlRole, SqlSession};
 use agent_postgres::Instance;
 use proto::upgrade::{Check as Found, PlanReply};
@@ -31,7 +31,11 @@ pub(super) async fn plan(
     view: &ClusterView,
 ) -> Result<PlanReply, String> {
     let cluster = open(server, "postgres").await?;
-    let mut all = vec![versions(server, to, bin_dir).await, agents(state)];
+    let mut all = vec![
+        versions(server, to, bin_dir).await,
+        agents(state),
+        watchdog(state, view),
+    ];
     let databases = "SELECT datname, pg_database_size(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
     let databases = cluster.rows(databases).await.map_err(|error| error.message)?;
     let mut bytes = 0;
@@ -224,6 +228,23 @@ fn agents(state: &ClusterState) -> Found {
         "every agent supports major upgrades",
         Verdict::Block,
         found.into_iter().collect(),
+        next,
+    )
+}
+
+/// Only one agent can hold a node's watchdog device.
+fn watchdog(state: &ClusterState, view: &ClusterView) -> Found {
+    let nodes = view.reports.values().filter_map(|(_, report)| {
+        let watchdog = report.watchdog.as_ref()?;
+        (watchdog.required || watchdog.state != WatchdogState::Absent).then(|| state.name_of(report.node))
+    });
+    let next = "Between cutover and finish, the new primary is fenced by its lease, its guard and STONITH, but not by \
+                the watchdog of these nodes. Keep that period short.";
+    told(
+        "watchdog",
+        "the new cluster has every fencing layer",
+        Verdict::Warn,
+        nodes.collect(),
         next,
     )
 }

@@ -195,7 +195,7 @@ impl Job<'_> {
         room::scarce(self.state, &(self.room.reports)())
     }
 
-    /// The old cluster's servers would end with a full disk.
+    /// Pauses before a disk fills up, or after a permanent error.
     pub(super) async fn pause_by_itself(&self) -> Result<(), String> {
         let pause = UpgradeAct::Order {
             order: UpgradeOrder::Pause,
@@ -210,11 +210,21 @@ impl Job<'_> {
         for database in &self.databases(&old).await? {
             link::pause(&new.open(&database.name).await?).await?;
         }
-        let text = match self.out_of_room() {
-            Some(full) => format!(
+        let error = self
+            .upgrade
+            .health
+            .as_ref()
+            .and_then(|health| health.error.as_ref());
+        let text = match (self.out_of_room(), error) {
+            (None, Some(error)) => format!(
+                "paused while {error}; fix the cause and run `pgctl upgrade resume`, or run `pgctl upgrade abort`"
+            ),
+            (Some(full), _) => format!(
                 "paused because {full}; free disk space and run `pgctl upgrade resume`, or run `pgctl upgrade abort`"
             ),
-            None => "paused: the old cluster retains WAL until you run `pgctl upgrade resume`".to_owned(),
+            (None, None) => {
+                "paused: the old cluster retains WAL until you run `pgctl upgrade resume`".to_owned()
+            }
         };
         self.note(&text, false, None).await;
         Ok(())

@@ -3,13 +3,18 @@
 use super::executor::Job;
 use super::link::NAME;
 use super::primary::{Primary, asked};
-use agent_core::cluster::{StepError, UpgradeHealth, UpgradeUpdate};
+use agent_core::cluster::{ErrorClass, ProcedureKey, ProcedureKind, StepError, UpgradeHealth, UpgradeUpdate};
 use agent_core::redact;
+use agent_ports::wall_time::stamp;
 use agent_postgres::{Session, UPGRADE_SLOTS};
 
 /// The end of the subscriber's server log. PostgreSQL reports the errors of its workers nowhere else.
 const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_stat_file(file)).size - 32768, 0), 32768), 'escape') \
     FROM pg_current_logfile('stderr') file WHERE file IS NOT NULL";
+
+/// How long replication of a table may fail before the upgrade pauses, in milliseconds. PostgreSQL would retry forever,
+/// and each failed copy leaves dead rows.
+const PAUSE_AFTER_MS: u64 = 60_000;
 
 /// What the step has just seen of replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +45,20 @@ impl Job<'_> {
             error,
         })
         .await;
+        let is_permanent = failure
+            .as_ref()
+            .is_some_and(|it| it.class == ErrorClass::NeedsOperator);
+        if is_permanent && !is_reverse && self.failing_for_ms() >= PAUSE_AFTER_MS {
+            self.pause_by_itself().await?;
+        }
         failure.map_or(Ok(()), Err)
+    }
+
+    fn failing_for_ms(&self) -> u64 {
+        let key = ProcedureKey::new(ProcedureKind::Upgrade, &self.upgrade.id);
+        let record = self.state.procedures.find(&key);
+        let times = record.and_then(|record| record.error.as_ref().and(record.error_times));
+        times.map_or(0, |times| stamp().0.saturating_sub(times.first.0))
     }
 
     pub(super) async fn record_health(&self, health: UpgradeHealth) {

@@ -353,7 +353,31 @@ async fn the_plan_names_tables_that_would_break_and_the_status_names_one_that_ha
     };
     until_failing(1).await?;
     on_the_subscriber("DELETE FROM a")?;
-    until_failing(0).await
+    until_failing(0).await?;
+
+    // An error that lasts pauses the upgrade.
+    on_the_subscriber("INSERT INTO a VALUES (2)")?;
+    sql::query(primary, "INSERT INTO a VALUES (2)").await?;
+    wait_until("replication is stopped", RECOVERY, || async {
+        let status = status(&scene).await?.to_string();
+        ensure!(
+            status.contains("paused while replication fails in table"),
+            "{status}"
+        );
+        Ok(())
+    })
+    .await?;
+    ensure!(
+        on_the_subscriber("DELETE FROM a WHERE id = 2; SELECT bool_or(subenabled) FROM pg_subscription")?
+            .ends_with('f')
+    );
+    scene.cluster.pgctl_ok(&["upgrade", "resume"]).await?;
+    until_failing(0).await?;
+    wait_until("the row arrives", RECOVERY, || async {
+        ensure!(on_the_subscriber("SELECT count(*) FROM a WHERE id = 2")? == "1");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
