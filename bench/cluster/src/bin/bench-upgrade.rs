@@ -36,6 +36,12 @@ struct Args {
     /// Additional sequences, of which every second one has been used.
     #[arg(long, default_value_t = 0)]
     sequences: u32,
+    /// Additional tables, each with a primary key and one row.
+    #[arg(long, default_value_t = 0)]
+    tables: u32,
+    /// Starts the upgrade with `--copy-files`.
+    #[arg(long)]
+    copy_files: bool,
     /// Where the figures go.
     #[arg(long, default_value = "bench/results/upgrade.json")]
     results: PathBuf,
@@ -81,6 +87,7 @@ async fn measure(args: &Args) -> Result<()> {
         .data_nodes(2)
         .witnesses(1)
         .parameter("wal_level", "logical")
+        .parameter("max_locks_per_transaction", &(64 + args.tables / 25).to_string())
         .build()?;
     let host = args.pooled.then(|| lab.host("pooler")).transpose()?;
     if let Some(host) = &host {
@@ -98,27 +105,35 @@ async fn measure(args: &Args) -> Result<()> {
         args.sequences
     );
     sql::query(first, &sequences).await?;
-    let bin_dir = new.display().to_string();
-    let version = to.to_string();
-    cluster
-        .pgctl_ok(&[
-            "upgrade",
-            "start",
-            "--yes",
-            "--to",
-            &version,
-            "--bin-dir",
-            &bin_dir,
-        ])
-        .await?;
+    let tables = format!(
+        "DO $$ BEGIN FOR n IN 1..{} LOOP EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY); \
+         INSERT INTO t%1$s VALUES (1)', n); IF n % 500 = 0 THEN COMMIT; END IF; END LOOP; END $$",
+        args.tables
+    );
+    sql::query(first, &tables).await?;
+    let (bin_dir, version) = (new.display().to_string(), to.to_string());
+    let mut start = vec![
+        "upgrade",
+        "start",
+        "--yes",
+        "--to",
+        &version,
+        "--bin-dir",
+        &bin_dir,
+    ];
+    start.extend(args.copy_files.then_some("--copy-files"));
     let begun = Instant::now();
-    wait_until("the new cluster follows", 20 * DEADLINE, || async {
+    cluster.pgctl_ok(&start).await?;
+    let limit = 20 * DEADLINE + Duration::from_millis(200) * args.tables;
+    wait_until("the new cluster follows", limit, || async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
         let status = status(&cluster).await?;
         ensure!(status["phase"] == "following", "{status}");
         Ok(())
     })
     .await?;
-    eprintln!("built and copied within {:?}", begun.elapsed());
+    let built = begun.elapsed();
+    eprintln!("built and copied within {built:?}");
 
     let olds = cluster.pg_addresses();
     let news = olds.iter().map(|old| SocketAddr::new(old.ip(), old.port() + 1));
@@ -177,6 +192,9 @@ async fn measure(args: &Args) -> Result<()> {
         "pooled": args.pooled,
         "rows": args.rows,
         "sequences": args.sequences,
+        "tables": args.tables,
+        "copy_files": args.copy_files,
+        "following_after_s": built.as_secs(),
         "cutovers": args.cutovers,
         "pause_p50_ms": at_part(&pauses, 50),
         "pause_p99_ms": at_part(&pauses, 99),
