@@ -52,15 +52,22 @@ async fn successors(repository: &Repository, line: &Line) -> Result<Vec<Line>, E
     }
 }
 
-/// The incarnations of the same cluster name that `line` has replaced.
+/// The incarnations that `line` has replaced. An upgrade keeps the cluster's name, or appends `-VERSION` to it.
 ///
 /// # Errors
 /// The store does not answer, or a record is damaged.
 pub async fn predecessors(repository: &Repository, line: &Line) -> Result<Vec<Line>, Error> {
+    let without_version = |name: &&str| -> Option<usize> {
+        let (rest, version) = name.rsplit_once('-')?;
+        (!rest.is_empty() && version.parse::<u32>().is_ok()).then_some(rest.len())
+    };
+    let names = std::iter::successors(Some(line.cluster()), |name| Some(&name[..without_version(name)?]));
     let mut found = Vec::new();
-    for other in repository.lines(line.cluster()).await? {
-        if other != *line && successors(repository, &other).await?.contains(line) {
-            found.push(other);
+    for name in names.collect::<Vec<_>>() {
+        for other in repository.lines(name).await? {
+            if other != *line && successors(repository, &other).await?.contains(line) {
+                found.push(other);
+            }
         }
     }
     Ok(found)
@@ -96,4 +103,31 @@ pub(crate) async fn later_backups(
         }
     }
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use object_store::memory::InMemory;
+    use std::sync::Arc;
+
+    #[tokio::test]
+    async fn predecessors_are_found_across_renames_and_only_by_their_records() {
+        let repository = Repository::over(Arc::new(InMemory::new())).await.expect("opens");
+        let lines = [
+            ("db", "1"),
+            ("db-17", "2"),
+            ("db-17-18", "3"),
+            ("db", "4"),
+            ("db-18", "5"),
+        ]
+        .map(|(name, incarnation)| Line::of_parts(name, incarnation));
+        for (old, new) in [(0, 1), (1, 2), (3, 4)] {
+            supersede(&repository, &lines[old], &lines[new], 0)
+                .await
+                .expect("is stored");
+        }
+        let found = predecessors(&repository, &lines[2]).await.expect("lists");
+        assert_eq!(found, [lines[1].clone(), lines[0].clone()]);
+    }
 }
