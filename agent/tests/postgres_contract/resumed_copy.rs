@@ -210,3 +210,45 @@ fn a_resumed_copy_reports_a_damaged_page_once() {
         node.pg.base_backup(&upstream, |_, _| {}).await.unwrap();
     });
 }
+
+#[test]
+fn a_new_copy_takes_equal_data_from_the_directory_that_was_set_aside() {
+    on_each_version(|bench| async move {
+        let (primary, location) = source(&bench).await;
+        let large = "CREATE TABLE public.large WITH (fillfactor = 10) TABLESPACE fast AS SELECT generate_series(1, 150000) id";
+        run(&primary, &[large, "VACUUM FREEZE public.large"]).await;
+        let node = mapped(&bench, "n2", &[&location]);
+        node.pg
+            .base_backup(&primary.upstream("copy"), |_, _| {})
+            .await
+            .unwrap();
+        node.pg.set_data_aside("a test").unwrap();
+        run(
+            &primary,
+            &[
+                "DELETE FROM public.large WHERE id = 70000",
+                "UPDATE public.kept SET n = 1 WHERE id < 10",
+            ],
+        )
+        .await;
+
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(log.reopen().unwrap());
+        let _logging = tracing::subscriber::set_default(subscriber.finish());
+        node.pg
+            .base_backup(&primary.upstream("copy"), |_, _| {})
+            .await
+            .unwrap();
+        let log = std::fs::read_to_string(log.path()).unwrap();
+        let field = |name: &str| -> u64 {
+            let value = log.split_whitespace().find_map(|word| word.strip_prefix(name));
+            value.expect(&log).parse().unwrap()
+        };
+        // Up to one segment of it is WAL.
+        assert!(field("fetched_bytes=") < field("total_bytes=") / 3, "{log}");
+        assert_follows(&node, &primary).await;
+        assert_eq!(node.value("SELECT count(*) FROM public.large").await, "149999");
+    });
+}

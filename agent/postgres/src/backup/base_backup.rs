@@ -44,12 +44,7 @@ impl Instance {
         let _claim = self.claim("take a base backup", "base backup")?;
         self.require_absent()?;
         let tablespaces = self.tablespaces_of(from).await?;
-        let may_resume = self.refused_resumes().load(Ordering::Relaxed) < RESUME_TRIES;
-        let interrupted = self.interrupted_copy(tablespaces.clone()).await;
-        let copied = match interrupted.filter(|_| may_resume) {
-            Some(place) => self.resume_copy(from, &place, &progress).await.map(|()| place),
-            None => self.full_copy(from, &tablespaces, progress).await,
-        };
+        let copied = self.copy_by_best_method(from, &tablespaces, progress).await;
         match &copied {
             Ok(_) => self.last_copy_was_damaged().store(false, Ordering::Relaxed),
             Err(PgError::DamagedPage { .. }) => self.last_copy_was_damaged().store(true, Ordering::Relaxed),
@@ -58,7 +53,7 @@ impl Instance {
                 self.unfinished_place()?;
                 self.mappings(&tablespaces)?;
             }
-            Err(PgError::Sql { .. } | PgError::File { .. } | PgError::Connect { answered: true, .. }) => {
+            Err(error) if may_persist(error) => {
                 self.refused_resumes().fetch_add(1, Ordering::Relaxed);
             }
             Err(_) => {}
@@ -70,6 +65,34 @@ impl Instance {
         }
         self.restore_node_files(&place)?;
         self.finish(&place)
+    }
+
+    /// Transfers only the differences if this node has much of the data. Returns the directory of the copy.
+    async fn copy_by_best_method(
+        &self,
+        from: &Upstream,
+        tablespaces: &[String],
+        progress: impl Fn(u64, Option<u64>) + Send + Sync,
+    ) -> Result<PathBuf, PgError> {
+        if self.refused_resumes().load(Ordering::Relaxed) >= RESUME_TRIES {
+            return self.full_copy(from, tablespaces, progress).await;
+        }
+        self.finish_deletion()?;
+        let previous = self.reusable_data().await;
+        if let Some(place) = self.interrupted_copy(tablespaces.to_vec()).await {
+            self.resume_copy(from, &place, previous, &progress).await?;
+            return Ok(place);
+        }
+        if previous.is_some() {
+            let place = self.unfinished_place()?;
+            match self.resume_copy(from, &place, previous, &progress).await {
+                Err(error) if may_persist(&error) => {
+                    tracing::warn!(%error, "could not reuse the old data directory; copying everything");
+                }
+                result => return result.map(|()| place),
+            }
+        }
+        self.full_copy(from, tablespaces, progress).await
     }
 
     /// Runs `pg_basebackup` into an empty directory, and returns that.
@@ -174,6 +197,14 @@ impl Instance {
         pairs.extend(rest.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         Ok(write_conninfo(&pairs))
     }
+}
+
+/// Whether a comparison with the source can fail in the same way again, unlike after an outage.
+fn may_persist(error: &PgError) -> bool {
+    matches!(
+        error,
+        PgError::Sql { .. } | PgError::File { .. } | PgError::Connect { answered: true, .. }
+    )
 }
 
 /// Reads `  23456/78901 kB (29%), 0/1 tablespace (...)` into bytes.

@@ -24,7 +24,7 @@ impl Instance {
     }
 
     /// The data directory that was set aside last, with its suffix.
-    fn newest_aside(&self) -> Option<(PathBuf, String)> {
+    pub(crate) fn newest_aside(&self) -> Option<(PathBuf, String)> {
         let siblings = std::fs::read_dir(self.config().data_dir.parent()?)
             .ok()?
             .flatten();

@@ -16,6 +16,46 @@ const DIRECTORY_MODE: u32 = 0o700;
 
 pub(super) struct Local {
     root: PathBuf,
+    old: Option<OldData>,
+}
+
+/// A data directory that was set aside.
+pub(in crate::backup) struct OldData {
+    pub root: PathBuf,
+    /// What was appended to the names of its tablespace directories.
+    pub suffix: String,
+}
+
+pub(super) struct LocalChunk {
+    pub content: Vec<u8>,
+    /// SHA-256.
+    pub digest: Vec<u8>,
+    /// It is from the old data directory, and not in the copy yet.
+    pub is_old: bool,
+}
+
+impl OldData {
+    fn locate(&self, path: &str) -> PathBuf {
+        let mut names: Vec<String> = path.split('/').map(str::to_owned).collect();
+        if let [links, _, version, ..] = names.as_mut_slice()
+            && links == "pg_tblspc"
+        {
+            version.push_str(&self.suffix);
+        }
+        self.root.join(names.join("/"))
+    }
+}
+
+/// `None` if the file does not reach `offset`.
+fn read_chunk(path: &Path, offset: u64) -> io::Result<Option<Vec<u8>>> {
+    let mut file = match os_account::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    file.seek(SeekFrom::Start(offset))?;
+    let mut chunk = Vec::new();
+    file.take(CHUNK).read_to_end(&mut chunk)?;
+    Ok((!chunk.is_empty()).then_some(chunk))
 }
 
 fn create_directory(path: &Path) -> io::Result<()> {
@@ -36,9 +76,10 @@ fn open_for_writing(path: &Path) -> io::Result<File> {
 }
 
 impl Local {
-    pub fn new(root: &Path) -> Local {
+    pub fn new(root: &Path, old: Option<OldData>) -> Local {
         Local {
             root: root.to_owned(),
+            old,
         }
     }
 
@@ -82,18 +123,19 @@ impl Local {
         .await
     }
 
-    /// The chunk at `offset` and its SHA-256; `None` if the file does not reach it.
-    pub async fn read(&self, path: String, offset: u64) -> Result<Option<(Vec<u8>, Vec<u8>)>, PgError> {
+    /// The chunk at `offset` of the copy, or else of the old data directory.
+    pub async fn read(&self, path: &str, offset: u64) -> Result<Option<LocalChunk>, PgError> {
+        let old = self.old.as_ref().map(|old| old.locate(path));
         self.at("read", path, move |path| {
-            let mut file = match File::open(path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                file => file?,
-            };
-            file.seek(SeekFrom::Start(offset))?;
-            let mut chunk = Vec::new();
-            file.take(CHUNK).read_to_end(&mut chunk)?;
-            let digest = Sha256::digest(&chunk).to_vec();
-            Ok((!chunk.is_empty()).then_some((chunk, digest)))
+            let own = read_chunk(path, offset)?;
+            let is_old = own.is_none();
+            // The old data may have been set aside because it is unreadable.
+            let content = own.or_else(|| read_chunk(&old?, offset).ok()?);
+            Ok(content.map(|content| LocalChunk {
+                digest: Sha256::digest(&content).to_vec(),
+                content,
+                is_old,
+            }))
         })
         .await
     }

@@ -1,6 +1,6 @@
-//! Completes an interrupted copy of a running server, and transfers only what differs.
+//! Copies a running server, and transfers only what an interrupted copy or the old data directory lacks.
 //!
-//! The result is a new base backup that begins at the source's latest checkpoint. Nothing from the earlier attempt is
+//! The result is a new base backup that begins at the source's latest checkpoint. No local file is
 //! trusted: a chunk is kept only if the source has the same bytes now. Full-page writes since that checkpoint repair
 //! what changes during the copy, and recovery is consistent at the source's WAL position after the last read.
 //!
@@ -13,15 +13,15 @@ mod source;
 use crate::data_directory::control_file;
 use crate::data_directory::durable_file;
 use crate::data_directory::initdb::UNFINISHED;
+use crate::data_directory::tablespaces::{aside_folder, spaces};
 use crate::data_directory::volumes::disk_usage;
 use crate::wal::wal_files::{parse_segment_name, segment_name};
 use crate::{Instance, PgError};
 use agent_core::pg::page::{PAGE, first_page, is_intact};
 use agent_core::pg::{Lsn, TimelineId};
-use agent_core::units::Size;
 use agent_core::view::Upstream;
 use futures::{StreamExt, stream};
-use local::Local;
+use local::{Local, OldData};
 use source::{Checkpoint, Chunk, Entry, Source};
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -35,6 +35,8 @@ const CHUNK: u64 = 1 << 20;
 const IN_FLIGHT: usize = 8;
 /// With fewer bytes, starting over is as fast.
 const WORTH_RESUMING: u64 = 8 << 20;
+/// The same for old data, of which every chunk must still be written.
+const WORTH_REUSING: u64 = 64 << 20;
 /// The source keeps a WAL segment at least until its next checkpoint has ended.
 const WAL_POLL: Duration = Duration::from_millis(500);
 
@@ -83,11 +85,28 @@ impl Instance {
         measured.await.ok().flatten()
     }
 
+    /// The data directory that was set aside last, unless it is small.
+    pub(super) async fn reusable_data(&self) -> Option<OldData> {
+        let measured = self.off_thread(|instance| {
+            let Some((root, suffix)) = instance.newest_aside() else {
+                return Ok(None);
+            };
+            let mut directories = vec![root.join("base")];
+            for space in spaces(&root)? {
+                directories.extend(aside_folder(&space.location, instance.major(), &suffix)?);
+            }
+            let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
+            Ok((bytes >= WORTH_REUSING).then_some(OldData { root, suffix }))
+        });
+        measured.await.ok().flatten()
+    }
+
     /// Makes `place` a base backup of `from`, with its WAL, on disk.
     pub(super) async fn resume_copy(
         &self,
         from: &Upstream,
         place: &Path,
+        old: Option<OldData>,
         progress: &(impl Fn(u64, Option<u64>) + Sync),
     ) -> Result<(), PgError> {
         let source = Source::open(self.open_source(from).await?).await?;
@@ -95,7 +114,7 @@ impl Instance {
         let start = source.checkpoint().await?;
         let copy = Transfer {
             source,
-            local: Local::new(place),
+            local: Local::new(place, old),
             // If a second source is damaged too, a standby is better than none.
             verifies_before: (start.has_checksums && !self.copy_found_damage()).then_some(start.redo),
             fetched: AtomicU64::new(0),
@@ -113,9 +132,13 @@ impl Instance {
             total = files => total?,
             Err(error) = copy.follow_wal(&start, &mut next) => return Err(error),
         };
-        let fetched = Size(copy.fetched.load(Ordering::Relaxed));
+        let fetched_bytes = copy.fetched.load(Ordering::Relaxed);
         copy.complete(&start, next, place).await?;
-        tracing::info!(%fetched, total = %Size(total), "resumed an interrupted copy");
+        tracing::info!(
+            fetched_bytes,
+            total_bytes = total,
+            "copied the differences from the source server"
+        );
         Ok(())
     }
 }
@@ -182,18 +205,26 @@ impl Transfer {
 
     /// Compares one chunk, and verifies its pages.
     async fn chunk(&self, path: &str, offset: u64) -> Result<Option<Chunk>, PgError> {
-        let (local, digest) = self.local.read(path.to_owned(), offset).await?.unzip();
+        let local = self.local.read(path, offset).await?;
+        let digest = local.as_ref().map(|local| local.digest.clone());
         let mut block = 0;
         // A read can overlap a write.
         for _ in 0..2 {
-            let chunk = self.source.read(path, offset, digest.clone()).await?;
-            let content = chunk
-                .as_ref()
-                .and_then(|chunk| chunk.content.as_ref().or(local.as_ref()));
-            match content.and_then(|content| self.damaged_block(path, offset, content)) {
-                Some(damaged) => block = damaged,
-                None => return Ok(chunk),
+            let Some(mut chunk) = self.source.read(path, offset, digest.clone()).await? else {
+                return Ok(None);
+            };
+            let fetched = chunk.content.as_ref();
+            self.fetched
+                .fetch_add(fetched.map_or(0, |_| chunk.length), Ordering::Relaxed);
+            let content = fetched.or(local.as_ref().map(|local| &local.content));
+            if let Some(damaged) = content.and_then(|content| self.damaged_block(path, offset, content)) {
+                block = damaged;
+                continue;
             }
+            chunk.content = chunk
+                .content
+                .or(local.filter(|local| local.is_old).map(|local| local.content));
+            return Ok(Some(chunk));
         }
         let path = path.to_owned();
         Err(PgError::DamagedPage { path, block })
@@ -234,8 +265,6 @@ impl Transfer {
             };
             let end = (is_last || length < CHUNK).then_some(offset + length);
             ended = end.map(|_| index);
-            self.fetched
-                .fetch_add(content.as_ref().map_or(0, |_| length), Ordering::Relaxed);
             self.local.update(path, offset, content, end).await?;
             done += length;
             progress(done);
