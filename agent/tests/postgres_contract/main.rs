@@ -15,6 +15,7 @@ mod pulses;
 mod receipts;
 mod rejoin;
 mod replication;
+mod restarts;
 mod resumed_copy;
 mod rollouts;
 mod stock_behavior;

@@ -64,13 +64,16 @@ impl Instance {
         {
             tracing::warn!(%error, "could not apply the lowered settings; the previous values remain in effect");
         }
-        let (instance, conf) = (self.clone(), conf.clone());
-        let preparing = tokio::task::spawn_blocking(move || instance.prepare_start(&conf).map(|()| conf));
-        let conf = preparing.await.map_err(|error| PgError::Process {
-            action: "prepare to start the server".to_owned(),
-            source: std::io::Error::other(error),
-        })??;
-        let pid = self.spawn_server(&conf)?;
+        let prepare = async || {
+            let conf = conf.clone();
+            self.off_thread(move |instance| instance.prepare_start(&conf))
+                .await
+        };
+        prepare().await?;
+        if self.stage_slots_for_new_data(conf).await {
+            prepare().await?;
+        }
+        let pid = self.spawn_server(conf)?;
         if let Err(source) = self.note_identity(pid, true, LOCKED_WITHIN).await {
             // It is a standby still, and stays one.
             let killer = self.killer();
@@ -107,6 +110,7 @@ impl Instance {
         self.choose_settings(conf);
         self.write_configuration(conf)?;
         crate::wal::history_files::remove_trailing_placeholders(data_dir)?;
+        crate::wal::fork_segments::remove_incomplete(data_dir, &self.existing_control()?)?;
         // A leftover request would promote a server that was only to be started.
         durable_file::remove(&data_dir.join(crate::server::promote::PROMOTE_SIGNAL))?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;

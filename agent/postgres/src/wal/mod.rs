@@ -1,5 +1,6 @@
 //! The files in `pg_wal`.
 
+pub(crate) mod fork_segments;
 pub(crate) mod history_archiving;
 pub(crate) mod history_files;
 pub(crate) mod wal_backlog;

@@ -7,6 +7,7 @@
 //! From version 17 on PostgreSQL keeps copies by itself, of slots with `failover` where `sync_replication_slots` is on; but it forgets those
 //! that nobody has read from since, and a former primary's own slots are in its way.
 
+mod first_start;
 mod plan;
 mod state_file;
 mod wal_gap;
@@ -263,9 +264,21 @@ impl Instance {
             };
             missing.iter().filter(lasts).cloned().collect::<Vec<_>>()
         };
-        let here = self.oldest_wal()?;
+        self.stage_files(source, lasting, by_server, room, self.oldest_wal()?)
+            .await
+    }
+
+    /// Takes the files of at most `room` slots whose WAL is not older than `here`.
+    async fn stage_files(
+        &self,
+        source: &Session,
+        slots: Vec<Slot>,
+        by_server: bool,
+        room: usize,
+        here: Option<Lsn>,
+    ) -> Result<(), PgError> {
         let mut staged = BTreeMap::new();
-        for slot in lasting {
+        for slot in slots {
             if here.is_none_or(|oldest| slot.restart < oldest) {
                 tracing::debug!(
                     slot = slot.name,
@@ -319,9 +332,10 @@ impl Instance {
         // Up to version 15 from its own database alone.
         let session = self.session_in(&slot.database, WITHIN).await?;
         let sql = format!(
-            "SELECT pg_replication_slot_advance({}, least('{}', pg_last_wal_replay_lsn()))",
-            sql_literal(&slot.name),
-            slot.confirmed
+            "SELECT pg_replication_slot_advance(slot_name, least('{}', pg_last_wal_replay_lsn())) \
+             FROM pg_replication_slots WHERE slot_name = {} AND confirmed_flush_lsn < pg_last_wal_replay_lsn()",
+            slot.confirmed,
+            sql_literal(&slot.name)
         );
         session.execute(DOING, &sql, ADVANCES_WITHIN).await
     }

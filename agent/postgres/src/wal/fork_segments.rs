@@ -1,0 +1,63 @@
+//! The WAL segments in which a timeline begins.
+//!
+//! A standby that switches timelines streams that segment again from its start, into a file of the new timeline. If it is
+//! cut off early, that file hides the WAL in the old timeline's file, and recovery without an upstream waits forever.
+
+use super::wal_files::{folder, history, parse_segment_name, segment_name};
+use crate::PgError;
+use crate::data_directory::control_file::ControlData;
+use crate::data_directory::durable_file;
+use agent_core::pg::{Lsn, TimelineId};
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// The offset of `xlp_pageaddr` in a page header.
+const PAGE_ADDRESS: u64 = 8;
+
+/// Removes each such file that ends before its timeline begins. The server must be stopped.
+pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Result<(), PgError> {
+    let (directory, size) = (folder(data_dir), control.segment_size);
+    let entries = std::fs::read_dir(&directory).map_err(PgError::file("read", &directory))?;
+    let segments: BTreeSet<(Lsn, TimelineId)> = entries
+        .flatten()
+        .filter_map(|entry| parse_segment_name(entry.file_name().to_str()?, size))
+        .map(|(timeline, start)| (start, timeline))
+        .collect();
+    // `None` if the file cannot be read. A recycled file has the pages of an earlier segment.
+    let has_page = |timeline: TimelineId, page: u64| {
+        let file = os_account::open(directory.join(segment_name(timeline, Lsn(page), size))).ok()?;
+        let mut address = [0; 8];
+        file.read_exact_at(&mut address, page % size + PAGE_ADDRESS)
+            .ok()?;
+        Some(u64::from_ne_bytes(address) == page)
+    };
+    for (&(previous, _), &(start, timeline)) in segments.iter().zip(segments.iter().skip(1)) {
+        let Some(history) = (previous == start)
+            .then(|| history(data_dir, timeline).ok())
+            .flatten()
+        else {
+            continue;
+        };
+        let mut inside = history
+            .switches
+            .iter()
+            .filter(|switch| start < switch.end && switch.end.0 < start.0 + size);
+        let hides_wal = inside.any(|switch| {
+            let last_page = (switch.end.0 - 1) / control.page_size * control.page_size;
+            (
+                has_page(timeline, last_page),
+                has_page(switch.timeline, last_page),
+            ) == (Some(false), Some(true))
+        });
+        if hides_wal {
+            let file = segment_name(timeline, start, size);
+            tracing::info!(
+                file,
+                "removing an incomplete WAL segment; the previous timeline has its content"
+            );
+            durable_file::remove(&directory.join(file))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! What a standby's data directory needs before its server starts.
+
+use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
+use agent_core::pg::TimelineId;
+use agent_postgres::StopMode;
+
+async fn stop(node: &Node) {
+    node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+    node.pg.wait_exit(PATIENCE).await.unwrap();
+}
+
+#[test]
+fn a_standby_that_was_cut_off_while_switching_timelines_starts_alone() {
+    on_each_version(|bench| async move {
+        let first = bench.primary("n1", 2).await;
+        let (second, third) = (
+            bench.standby_of(&first, "n2").await,
+            bench.standby_of(&first, "n3").await,
+        );
+        first.pg.run_sql("INSERT INTO public.t VALUES (1)").await.unwrap();
+        let end = first.pg.current_wal_flush().await.unwrap();
+        for standby in [&second, &third] {
+            standby.until_standby(|view| view.replay >= end).await;
+        }
+        third.pg.run_sql("CHECKPOINT").await.unwrap();
+        stop(&third).await;
+        second.pg.cut_upstream(&conf(None)).await.unwrap();
+        second.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
+
+        // What the WAL receiver has written just before the first data arrives.
+        let (user, group) = third.pg.server_account();
+        let segment = second.value("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+        let history = std::fs::read(second.config.data_dir.join("pg_wal/00000003.history")).unwrap();
+        for (name, content) in [("00000003.history", history), (&segment, vec![0; 16 << 20])] {
+            let path = third.config.data_dir.join("pg_wal").join(name);
+            std::fs::write(&path, content).unwrap();
+            std::os::unix::fs::chown(&path, Some(user), Some(group)).unwrap();
+        }
+        third.pg.start(&conf(None)).await.unwrap();
+        third.until_standby(|view| view.replay >= end).await;
+    });
+}
+
+fn decoding(bench: &Bench, name: &str, wal_level: &str) -> Node {
+    let mut config = bench.config(name);
+    config
+        .parameters
+        .insert("wal_level".to_owned(), wal_level.to_owned());
+    Node::open(config)
+}
+
+#[test]
+fn a_new_copy_starts_with_the_logical_slots_if_its_settings_allow_them() {
+    const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    on_each_version(|bench| async move {
+        stop(&bench.primary("n1", 2).await).await;
+        let primary = decoding(&bench, "n1", "logical");
+        primary.pg.start(&conf(None)).await.unwrap();
+        primary.until_standby(|_| true).await;
+        primary.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
+        let standbys = [
+            (decoding(&bench, "n2", "logical"), "1"),
+            (decoding(&bench, "n3", "replica"), "0"),
+        ];
+        for (node, _) in &standbys {
+            node.pg
+                .base_backup(&primary.upstream("copy"), |_, _| {})
+                .await
+                .unwrap();
+        }
+        primary
+            .value("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')")
+            .await;
+        for (node, expected) in &standbys {
+            node.pg
+                .start(&conf(Some(primary.upstream(&node.config.node_name))))
+                .await
+                .unwrap();
+            node.until_streaming().await;
+            assert_eq!(node.value(SLOTS).await, *expected);
+        }
+    });
+}
