@@ -366,6 +366,7 @@ impl Agent<'_> {
     /// Major upgrades, as far as they concern this node.
     fn upgrades(&self, node: &Arc<Node>) -> Arc<Upgrades> {
         Arc::new(Upgrades {
+            lasting_error: Default::default(),
             consensus: node.consensus.clone(),
             server: node.server.as_ref().map(|server| server.instance.clone()),
             connector: self.connector.clone(),

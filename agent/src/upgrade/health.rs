@@ -3,18 +3,14 @@
 use super::executor::Job;
 use super::link::NAME;
 use super::primary::{Primary, asked};
-use agent_core::cluster::{ErrorClass, ProcedureKey, ProcedureKind, StepError, UpgradeHealth, UpgradeUpdate};
+use agent_core::cluster::{ErrorClass, StepError, UpgradeHealth, UpgradeUpdate};
 use agent_core::redact;
-use agent_ports::wall_time::stamp;
 use agent_postgres::{Session, UPGRADE_SLOTS};
+use std::time::Instant;
 
 /// The end of the subscriber's server log. PostgreSQL reports the errors of its workers nowhere else.
 const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_stat_file(file)).size - 32768, 0), 32768), 'escape') \
     FROM pg_current_logfile('stderr') file WHERE file IS NOT NULL";
-
-/// How long replication of a table may fail before the upgrade pauses, in milliseconds. PostgreSQL would retry forever,
-/// and each failed copy leaves dead rows.
-const PAUSE_AFTER_MS: u64 = 60_000;
 
 /// What the step has just seen of replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,20 +41,22 @@ impl Job<'_> {
             error,
         })
         .await;
-        let is_permanent = failure
+        let names_table = failure
             .as_ref()
-            .is_some_and(|it| it.class == ErrorClass::NeedsOperator);
-        if is_permanent && !is_reverse && self.failing_for_ms() >= PAUSE_AFTER_MS {
-            self.pause_by_itself().await?;
+            .filter(|it| it.class == ErrorClass::NeedsOperator && !is_reverse);
+        if seen == Replication::Advances {
+            self.room.lasting_error.forget();
+        } else if let Some(error) = names_table {
+            let failures = failed_workers(&to.open("postgres").await?).await?;
+            if self
+                .room
+                .lasting_error
+                .recurs(&error.message, failures, Instant::now())
+            {
+                self.pause_by_itself().await?;
+            }
         }
         failure.map_or(Ok(()), Err)
-    }
-
-    fn failing_for_ms(&self) -> u64 {
-        let key = ProcedureKey::new(ProcedureKind::Upgrade, &self.upgrade.id);
-        let record = self.state.procedures.find(&key);
-        let times = record.and_then(|record| record.error.as_ref().and(record.error_times));
-        times.map_or(0, |times| stamp().0.saturating_sub(times.first.0))
     }
 
     pub(super) async fn record_health(&self, health: UpgradeHealth) {
@@ -75,6 +73,21 @@ impl Job<'_> {
             tracing::debug!(error, "could not record the health of the upgrade");
         }
     }
+}
+
+async fn failed_workers(subscriber: &Session) -> Result<u64, String> {
+    let sql = format!(
+        "SELECT sum(apply_error_count + sync_error_count) FROM pg_stat_subscription_stats WHERE subname = '{NAME}'"
+    );
+    let count = asked(subscriber, &sql)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next();
+    count
+        .and_then(|count| count.parse().ok())
+        .ok_or_else(|| "could not read the error counters of the subscriptions".to_owned())
 }
 
 async fn lag(publisher: &Session) -> Result<Option<u64>, String> {

@@ -47,6 +47,7 @@ mod gate;
 mod health;
 mod in_place;
 mod inheritance;
+mod lasting_error;
 mod link;
 mod new_side;
 mod node_file;
@@ -111,6 +112,7 @@ pub struct Upgrades {
     /// Those before the cluster, whose clients wait while they change sides.
     pub poolers: Box<dyn Fn() -> Option<Arc<Poolers>> + Send + Sync>,
     pub meters: agent_runner::Meters,
+    pub lasting_error: lasting_error::LastingError,
 }
 
 impl Upgrades {

@@ -2,7 +2,7 @@
 
 use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
 use agent_core::pg::TimelineId;
-use agent_postgres::StopMode;
+use agent_postgres::{ServerConf, StopMode};
 
 async fn stop(node: &Node) {
     node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
@@ -49,15 +49,20 @@ fn decoding(bench: &Bench, name: &str, wal_level: &str) -> Node {
     Node::open(config)
 }
 
+async fn decoding_primary(bench: &Bench) -> Node {
+    stop(&bench.primary("n1", 2).await).await;
+    let primary = decoding(bench, "n1", "logical");
+    primary.pg.start(&conf(None)).await.unwrap();
+    primary.until_standby(|_| true).await;
+    primary.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
+    primary
+}
+
 #[test]
 fn a_new_copy_starts_with_the_logical_slots_if_its_settings_allow_them() {
     const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
     on_each_version(|bench| async move {
-        stop(&bench.primary("n1", 2).await).await;
-        let primary = decoding(&bench, "n1", "logical");
-        primary.pg.start(&conf(None)).await.unwrap();
-        primary.until_standby(|_| true).await;
-        primary.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
+        let primary = decoding_primary(&bench).await;
         let standbys = [
             (decoding(&bench, "n2", "logical"), "1"),
             (decoding(&bench, "n3", "replica"), "0"),
@@ -79,5 +84,38 @@ fn a_new_copy_starts_with_the_logical_slots_if_its_settings_allow_them() {
             node.until_streaming().await;
             assert_eq!(node.value(SLOTS).await, *expected);
         }
+    });
+}
+
+#[test]
+fn a_promotion_drops_a_slot_copy_that_is_ahead_of_its_wal() {
+    const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    on_each_version(|bench| async move {
+        let primary = decoding_primary(&bench).await;
+        let node = decoding(&bench, "n2", "logical");
+        node.pg
+            .base_backup(&primary.upstream("copy"), |_, _| {})
+            .await
+            .unwrap();
+        primary
+            .pg
+            .run_sql("INSERT INTO public.t SELECT generate_series(1, 10000)")
+            .await
+            .unwrap();
+        primary
+            .value("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')")
+            .await;
+        // It gets the slot, but cannot stream.
+        let stalled = ServerConf {
+            slot: Some("missing".to_owned()),
+            ..conf(Some(primary.upstream("n2")))
+        };
+        node.pg.start(&stalled).await.unwrap();
+        node.until_standby(|_| true).await;
+        assert_eq!(node.value(SLOTS).await, "1");
+        node.pg.cut_upstream(&conf(None)).await.unwrap();
+        let fork = node.pg.promote(TimelineId(5), PATIENCE).await.unwrap();
+        node.pg.leave_wal_gap(fork.lsn).await.unwrap();
+        assert_eq!(node.value(SLOTS).await, "0");
     });
 }

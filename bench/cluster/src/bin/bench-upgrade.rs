@@ -105,12 +105,14 @@ async fn measure(args: &Args) -> Result<()> {
         args.sequences
     );
     sql::query(first, &sequences).await?;
-    let tables = format!(
-        "DO $$ BEGIN FOR n IN 1..{} LOOP EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY); \
-         INSERT INTO t%1$s VALUES (1)', n); IF n % 500 = 0 THEN COMMIT; END IF; END LOOP; END $$",
-        args.tables
-    );
-    sql::query(first, &tables).await?;
+    for first_table in (1..=args.tables).step_by(250) {
+        let tables = format!(
+            "DO $$ BEGIN FOR n IN {first_table}..{} LOOP EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY); \
+             INSERT INTO t%1$s VALUES (1)', n); END LOOP; END $$",
+            args.tables.min(first_table + 249)
+        );
+        sql::query(first, &tables).await?;
+    }
     let (bin_dir, version) = (new.display().to_string(), to.to_string());
     let mut start = vec![
         "upgrade",

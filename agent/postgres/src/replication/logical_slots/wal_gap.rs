@@ -25,10 +25,22 @@ impl Instance {
         {
             return Ok(());
         }
+        let end = Lsn(fork.0 + GAP);
+        // After a loss of data, a copy can be ahead of this server. Its consumer must get an error instead of a gap.
+        let sql = format!(
+            "SELECT slot_name, pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+             WHERE slot_type = 'logical' AND NOT active AND (restart_lsn > '{fork}' OR confirmed_flush_lsn > '{end}')"
+        );
+        for row in self.control_rows(DOING, &sql, WITHIN).await? {
+            let slot = row.into_iter().next().flatten();
+            tracing::warn!(
+                slot,
+                "dropped a logical replication slot that needs WAL beyond this server's"
+            );
+        }
         // A switch does nothing in an empty segment, so a record comes first.
         let sql = format!(
-            "SELECT pg_create_restore_point('pgctl_promotion'), pg_switch_wal() WHERE pg_current_wal_insert_lsn() < '{}'",
-            Lsn(fork.0 + GAP)
+            "SELECT pg_create_restore_point('pgctl_promotion'), pg_switch_wal() WHERE pg_current_wal_insert_lsn() < '{end}'"
         );
         while !self.control_rows(DOING, &sql, WITHIN).await?.is_empty() {}
         Ok(())
