@@ -113,7 +113,11 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
 }
 
 async fn came(node: &Node, epoch: Epoch, by: Option<Rung>) -> Result<(), PerformError> {
-    node.mark(Some(epoch), false).await?;
+    match by {
+        // A backup contains no WAL, so its server could not start without an upstream.
+        Some(Rung::Repository) => node.mark_rewound(epoch).await?,
+        _ => node.mark(Some(epoch), false).await?,
+    }
     let mut desk = node.desk();
     desk.came_by = by;
     desk.memory.diverged = None;

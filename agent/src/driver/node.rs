@@ -411,7 +411,7 @@ impl Node {
         .await
     }
 
-    /// A rewind to the primary of `epoch` has ended, and WAL of that primary is still to come.
+    /// A rewind or a restore in `epoch` has ended, and the WAL that makes the data consistent is still to come.
     pub(super) async fn mark_rewound(&self, epoch: Epoch) -> std::io::Result<()> {
         self.keep(|_| Marks {
             lineage: Some(epoch),

@@ -147,11 +147,10 @@ impl World {
                 SyncMode::Strict => "the examination ended with a new primary in strict mode",
             });
         }
-        // A standby that its tags kept from promotion can be ahead. It confirms commits only after a rewind.
-        let rewinds = self.ineligible_nodes().into_iter().any(|node| {
-            let agent = self.nodes[node].agent.as_ref();
-            state.epoch > epoch && agent.is_some_and(|agent| agent.job.is_some())
-        });
+        // A standby that was passed over, or pledged late, can be ahead. It confirms commits only after a rewind.
+        let why = self.why_not_whole();
+        let rewinds =
+            state.epoch > epoch && (why.contains("standby-is-on-the-line") || why.contains(": rewind"));
         // A coordinator that has not heard how far an asynchronous primary came rightly waits for it.
         let loss_is_unknown = mode == SyncMode::Async
             && (0..self.nodes.len()).any(|node| {
@@ -163,7 +162,6 @@ impl World {
                     && agent.is_some_and(|agent| agent.coordinator.word.known_end().is_none())
             });
         if !serves && !degraded && !rewinds && !loss_is_unknown && may_act {
-            let why = self.why_not_whole();
             self.violation(&format!("nobody took over in time: {why}"));
         }
         self.last = self.now + crate::world::WHOLE_WITHIN;

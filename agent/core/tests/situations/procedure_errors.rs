@@ -1,10 +1,11 @@
 //! How the coordinator records the errors of the procedures that it executes.
 
-use crate::fixtures::{N1, N2, N3, down, report};
+use crate::fixtures::{N1, N2, N3, down, node_view, report};
 use crate::procedures::{AT, control, first, healthy, proposal, started};
 use agent_core::cluster::ProcedureState::{NeedsOperator, Running};
-use agent_core::cluster::{ClusterState, Command, ErrorClass, ProcedureControl, StepError};
+use agent_core::cluster::{ClusterState, Command, ErrorClass, Pause, ProcedureControl, StepError};
 use agent_core::decide::cluster::CoordinatorView;
+use agent_core::decide::node::{self, NodeAction};
 use agent_core::time::WallTime;
 use agent_core::view::{PgObservation, Server};
 
@@ -129,4 +130,18 @@ fn a_conflict_does_not_make_a_scheduled_restart_run_late() {
         "{message}"
     );
     assert_eq!(state.holder, Some(N1));
+}
+
+#[test]
+fn a_stopped_primary_yields_to_a_manual_failover_during_a_pause() {
+    let mut state = started("manual-failover");
+    state.pause = Some(Pause {
+        reason: "maintenance".to_owned(),
+        since: AT,
+        until: None,
+    });
+    let actions = |state: &ClusterState| node::decide(&node_view(N1, state, down())).actions;
+    assert!(matches!(actions(&state)[..], [NodeAction::Fence { .. }]));
+    state.failover_order = None;
+    assert_eq!(actions(&state), []);
 }

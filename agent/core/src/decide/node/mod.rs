@@ -109,7 +109,7 @@ pub struct NodeMemory {
     pub lineage: Option<Epoch>,
     /// A rewind was begun and has not ended well: the data directory is not to be started. Kept on disk.
     pub broken: bool,
-    /// The data were rewound and have not been consistent since: they lack WAL that their source had. Kept on disk.
+    /// The data were rewound or restored, and have not been consistent since: they need WAL from an upstream. Kept on disk.
     #[serde(default)]
     pub rewound: bool,
     /// The data was found to leave the line of this epoch's holder.

@@ -136,7 +136,7 @@ fn bring_back(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<No
             Completion::Never => copy_anew(
                 view,
                 holder,
-                "the data directory was rewound to a primary that was then lost with required WAL",
+                "the data directory needs WAL that was lost with the previous primary",
             ),
             Completion::NotKnown => wait_for_history(view, holder),
         };
