@@ -116,7 +116,19 @@ impl World {
             return false;
         };
         let readable = data.place.lsn.midpoint(self.wal.start(data.place.branch)) + 1;
-        if readable >= data.place.lsn {
+        // A grant that accepted a loss keeps no synchronous rule. If the only copy of its WAL is then damaged, the cluster
+        // rightly waits for an operator.
+        let accepted_loss = self
+            .raft
+            .newest()
+            .history
+            .iter()
+            .any(|it| it.may_have_lost_bytes.is_some());
+        let has_copy = (0..self.nodes.len())
+            .filter(|other| *other != node)
+            .filter_map(|other| self.usable(other))
+            .any(|other| self.wal.contains(other.place, data.place));
+        if readable >= data.place.lsn || (accepted_loss && !has_copy) {
             return false;
         }
         self.tally
