@@ -109,8 +109,9 @@ impl Instance {
         self.place_logical_slots()?;
         self.choose_settings(conf);
         self.write_configuration(conf)?;
-        crate::wal::history_files::remove_trailing_placeholders(data_dir)?;
-        crate::wal::fork_segments::remove_incomplete(data_dir, &self.existing_control()?)?;
+        let control = self.existing_control()?;
+        crate::wal::history_files::remove_trailing_placeholders(data_dir, control.file.newest_timeline())?;
+        crate::wal::fork_segments::remove_incomplete(data_dir, &control)?;
         // A leftover request would promote a server that was only to be started.
         durable_file::remove(&data_dir.join(crate::server::promote::PROMOTE_SIGNAL))?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;

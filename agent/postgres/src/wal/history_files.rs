@@ -34,17 +34,26 @@ fn is_unreachable(data_dir: &Path, timeline: TimelineId) -> bool {
     timeline > own && history.end_of(own) < Some(reached) && !data_dir.join("backup_label").exists()
 }
 
-/// Removes placeholders that no real timeline follows. An interrupted promotion or WAL receiver leaves them, and a
+/// The timeline that a starting server takes for the latest: the last one before a history file is missing.
+fn latest_by_search(data_dir: &Path, own: TimelineId) -> Option<TimelineId> {
+    let later = (own.0.saturating_add(1)..u32::MAX).map(TimelineId);
+    later
+        .take_while(|timeline| wal_files::history_path(data_dir, *timeline).exists())
+        .last()
+}
+
+/// Removes placeholders that no real timeline follows directly. An interrupted promotion or WAL receiver leaves them, and a
 /// starting server would choose the last one as its recovery target and never become consistent.
 ///
 /// Also renames trailing history files of unreachable timelines, which a server may have fetched from a shared archive.
-pub(crate) fn remove_trailing_placeholders(data_dir: &Path) -> Result<(), PgError> {
-    while let Some(last) = data_mark::newest_timeline(data_dir) {
+pub(crate) fn remove_trailing_placeholders(data_dir: &Path, own: TimelineId) -> Result<(), PgError> {
+    let is_useless = |last: &TimelineId| is_placeholder(data_dir, *last) || is_unreachable(data_dir, *last);
+    while let Some(last) = data_mark::newest_timeline(data_dir)
+        .filter(is_useless)
+        .or_else(|| latest_by_search(data_dir, own).filter(is_useless))
+    {
         let path = wal_files::history_path(data_dir, last);
         if !is_placeholder(data_dir, last) {
-            if !is_unreachable(data_dir, last) {
-                break;
-            }
             os_account::rename(&path, path.with_extension("unreachable"))
                 .map_err(PgError::file("rename", &path))?;
             tracing::warn!(
@@ -115,8 +124,13 @@ mod tests {
         ] {
             std::fs::write(path(id), content).unwrap();
         }
-        remove_trailing_placeholders(dir.path()).unwrap();
-        let left: Vec<u32> = (1..10).filter(|id| path(*id).exists()).collect();
-        assert_eq!(left, [3, 4, 5]);
+        let left = || {
+            remove_trailing_placeholders(dir.path(), TimelineId(2)).unwrap();
+            (1..10).filter(|id| path(*id).exists()).collect::<Vec<u32>>()
+        };
+        assert_eq!(left(), [3, 4, 5]);
+        // A server fetches the newest history first, and can be stopped before it has all earlier ones.
+        std::fs::remove_file(path(4)).unwrap();
+        assert_eq!(left(), [5]);
     }
 }
