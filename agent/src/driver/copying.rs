@@ -7,6 +7,7 @@ use agent_core::decide::node::{BackupSight, Rung};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
+use agent_ports::failpoint;
 use agent_postgres::PgError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +60,10 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
     let mut hands = server.hands.lock().await;
     hands.conf = None;
     let rung = (!is_holder(&node.consensus.state(), &from)).then_some(Rung::Standby);
-    let progress = |bytes, total| {
+    let progress = |bytes: u64, total: Option<u64>| {
+        if total.is_some_and(|total| bytes > total / 2) {
+            failpoint::reach("standby-copy-half-done");
+        }
         node.meters
             .update(ProcedureKind::Reinit, WorkUnit::Bytes, bytes, total)
     };
@@ -109,7 +113,9 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
         "restored-from-backup",
         format!("restored the data directory from backup {backup}"),
     );
-    came(&node, epoch, Some(Rung::Repository)).await
+    came(&node, epoch, Some(Rung::Repository)).await?;
+    failpoint::reach("standby-restored");
+    Ok(())
 }
 
 async fn came(node: &Node, epoch: Epoch, by: Option<Rung>) -> Result<(), PerformError> {

@@ -162,6 +162,14 @@ async fn propose(node: &Node, act: ProcedureAct) -> Result<(), ProposeError> {
     node.consensus.propose(command, PROPOSE_WITHIN).await.map(drop)
 }
 
+/// The data is about to be replaced, so a server that had to be killed is no obstacle.
+async fn stop_or_kill(server: &ServerSide) -> Result<(), PerformError> {
+    if stop(server).await.is_err() {
+        server.instance.abort_shutdown().await?;
+    }
+    Ok(())
+}
+
 async fn replace(
     node: &Arc<Node>,
     server: &ServerSide,
@@ -180,7 +188,7 @@ async fn replace(
         note(node, "reinit-started", why.to_owned());
     }
     if server.instance.postmaster().borrow().is_some() {
-        stop(server).await?;
+        stop_or_kill(server).await?;
     }
     if delete {
         // This check is the decisive one. The stopped server acknowledges no more commits, and two standbys that are

@@ -1,11 +1,14 @@
 //! How the coordinator records the errors of the procedures that it executes.
 
-use crate::fixtures::{N1, N2, N3, down, node_view, report};
+use crate::fixtures::{N1, N2, N3, at, down, node_view, observed, primary, report, well};
 use crate::procedures::{AT, control, first, healthy, proposal, started};
 use agent_core::cluster::ProcedureState::{NeedsOperator, Running};
-use agent_core::cluster::{ClusterState, Command, ErrorClass, Pause, ProcedureControl, StepError};
+use agent_core::cluster::{
+    ClusterState, Command, ErrorClass, Pause, ProcedureControl, StepError, SwitchoverPhase,
+};
 use agent_core::decide::cluster::CoordinatorView;
 use agent_core::decide::node::{self, NodeAction};
+use agent_core::pg::ControlState;
 use agent_core::time::WallTime;
 use agent_core::view::{PgObservation, Server};
 
@@ -144,4 +147,74 @@ fn a_stopped_primary_yields_to_a_manual_failover_during_a_pause() {
     assert!(matches!(actions(&state)[..], [NodeAction::Fence { .. }]));
     state.failover_order = None;
     assert_eq!(actions(&state), []);
+}
+
+#[test]
+fn a_reinit_does_not_wait_for_a_server_that_accepts_no_connections() {
+    let state = started("reinit");
+    let holder = well(N1, 1, primary(at(2, 300), 100, 1, &[(N3, 300)]));
+    for server in [
+        Server::Starting,
+        Server::Unresponsive {
+            why: "timeout".to_owned(),
+        },
+    ] {
+        let mut view = node_view(N2, &state, observed(server, ControlState::InArchiveRecovery, 2));
+        view.holder = Some(holder.clone().into());
+        let actions = node::decide(&view).actions;
+        assert!(
+            matches!(actions[..], [NodeAction::SetDataAside { .. }]),
+            "{actions:?}"
+        );
+    }
+}
+
+#[test]
+fn a_primary_that_hangs_at_its_shutdown_for_a_switchover_is_stopped() {
+    let mut state = started("switchover");
+    state.switchover.as_mut().unwrap().phase = SwitchoverPhase::Stopping;
+    let why = "timeout".to_owned();
+    for server in [Server::Starting, Server::Unresponsive { why }] {
+        let actions = node::decide(&node_view(N1, &state, PgObservation { server, ..down() })).actions;
+        assert!(
+            matches!(actions[..], [NodeAction::Shutdown { .. }]),
+            "{actions:?}"
+        );
+    }
+}
+
+#[test]
+fn a_manual_failover_to_which_the_primary_does_not_yield_expires() {
+    let mut state = started("manual-failover");
+    let limit = state.settings.switchover_deadline_ms;
+    let after = |state: &ClusterState, ms: u64| {
+        proposal(&CoordinatorView {
+            wall: WallTime(AT.0 + ms),
+            ..healthy(state)
+        })
+    };
+    assert_eq!(after(&state, limit - 1), None);
+    let end = after(&state, limit).unwrap();
+    state.apply(&end).unwrap();
+    assert_eq!((&state.failover_order, state.holder), (&None, Some(N1)));
+}
+
+#[test]
+fn a_scheduled_restart_does_not_switch_over_long_after_its_window() {
+    let mut state = started("restart");
+    let order = state.restart.as_mut().unwrap();
+    (order.due, order.left) = (Some(AT), [N1].into());
+    let begin = proposal(&healthy(&state)).unwrap();
+    state.apply(&begin).unwrap();
+    assert!(matches!(
+        proposal(&healthy(&state)),
+        Some(Command::StartSwitchover { .. })
+    ));
+    let late = CoordinatorView {
+        wall: WallTime(AT.0 + 601_000),
+        ..healthy(&state)
+    };
+    let end = proposal(&late).unwrap();
+    state.apply(&end).unwrap();
+    assert!(state.restart.is_none() && state.switchover.is_none());
 }

@@ -57,6 +57,7 @@ mod site;
 mod site_safety;
 mod stalls;
 mod standby;
+mod standby_copies;
 mod suspension;
 mod switchover;
 mod tablespaces;

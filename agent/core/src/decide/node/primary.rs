@@ -82,6 +82,10 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         ),
         Server::Primary(primary) => keep(view, primary),
         Server::NoData => wait_for_new_epoch(view),
+        // The shutdown has a deadline, and nothing else replaces a server that hangs at this step.
+        Server::Starting | Server::Unresponsive { .. } if !fenced && view.lease.valid && must_stop(view) => {
+            stop_for_switchover(view)
+        }
         Server::Starting => Decision::rest("server-starting"),
         Server::Unresponsive { why } => yields(view).filter(|_| !fenced).unwrap_or_else(|| Decision::wait(
             "server-unresponsive",
@@ -89,6 +93,20 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         )),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::rest("server-not-free"),
     }
+}
+
+/// Whether a switchover has reached the shutdown of this node's server.
+fn must_stop(view: &NodeView<'_>) -> bool {
+    view.state.switchover.as_ref().is_some_and(|running| {
+        running.from == view.me
+            && running.epoch == view.state.epoch
+            && running.phase == SwitchoverPhase::Stopping
+    })
+}
+
+fn stop_for_switchover(view: &NodeView<'_>) -> Decision<NodeAction> {
+    let epoch = view.state.epoch;
+    Decision::act("stop-for-switchover", NodeAction::Shutdown { epoch })
 }
 
 /// Whether the data are not the cluster's: a rewind was interrupted, or somebody wrote to them without a grant.
@@ -291,14 +309,8 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
             },
         );
     }
-    if let Some(switchover) = view
-        .state
-        .switchover
-        .as_ref()
-        .filter(|s| s.from == view.me && s.epoch == epoch)
-        && switchover.phase == SwitchoverPhase::Stopping
-    {
-        return Decision::act("stop-for-switchover", NodeAction::Shutdown { epoch });
+    if must_stop(view) {
+        return stop_for_switchover(view);
     }
     if let Some(end) = yields(view) {
         return end;

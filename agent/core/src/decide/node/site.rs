@@ -65,10 +65,12 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
 }
 
 fn run(view: &NodeView<'_>, lead: NodeId, outside: &Upstream, conf: Conf) -> Decision<NodeAction> {
+    if view.can_reinitialize() {
+        return set_aside(outside, super::REINIT_REQUESTED.to_owned());
+    }
     match &view.pg.server {
         Server::NoData => copy(view, lead, outside),
         Server::Down => bring_back(view, outside, conf),
-        Server::Standby(_) if view.reinit_is_due() => set_aside(outside, super::REINIT_REQUESTED.to_owned()),
         Server::Standby(_) if view.conf.as_ref() != Some(&conf) => Decision::act(
             "follow-the-other-site",
             NodeAction::Configure { conf, lineage: None },
@@ -178,9 +180,6 @@ fn set_aside(outside: &Upstream, why: String) -> Decision<NodeAction> {
 }
 
 fn bring_back(view: &NodeView<'_>, outside: &Upstream, conf: Conf) -> Decision<NodeAction> {
-    if view.reinit_is_due() {
-        return set_aside(outside, super::REINIT_REQUESTED.to_owned());
-    }
     if let Err(at) = view.may_retry() {
         return failed(view).again(at, "try again");
     }

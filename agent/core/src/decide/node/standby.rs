@@ -22,7 +22,7 @@ const REPLAYS: Duration = Duration::from_secs(10);
 pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     let pledged = view.pledge > epoch;
-    if view.reinit_is_due() && !pledged && matches!(view.pg.server, Server::Standby(_) | Server::Down) {
+    if !pledged && view.can_reinitialize() {
         return copy_anew(view, holder, super::REINIT_REQUESTED);
     }
     match &view.pg.server {
@@ -68,7 +68,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
 }
 
 /// Whether the control file says that the server was out of recovery when it was last heard of.
-fn was_writable(view: &NodeView<'_>) -> bool {
+pub(super) fn was_writable(view: &NodeView<'_>) -> bool {
     view.pg
         .control
         .is_some_and(|control| control.state == ControlState::InProduction)
@@ -357,7 +357,18 @@ fn help(view: &NodeView<'_>, holder: NodeId, waited: Duration, rule: &str) -> Op
 fn come_up(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
     const RULE: &str = "server-replays";
     let Some(found) = &view.pg.not_streaming else {
-        return Decision::rest("server-starting");
+        let starting = Decision::rest("server-starting");
+        if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
+            return starting;
+        }
+        return starting.because(Reason::shut(
+            "server-has-replayed",
+            "the server is replaying local WAL, and follows the primary only after reaching a consistent state",
+            format!(
+                "Wait for replay to finish. If the server log shows that it waits for WAL, run \"pgctl reinit {}\".",
+                view.state.name_of(view.me)
+            ),
+        ));
     };
     let unmoved = found.replays.map_or(Duration::ZERO, |replays| {
         Duration::from_millis(replays.unmoved_ms)

@@ -2,9 +2,25 @@
 
 use super::step::{Step, Wait};
 use crate::cluster::{Command, FailoverOrder};
+use crate::decide::Decision;
 use crate::decide::cluster::failover::{self, EndedEpoch};
 use crate::decide::cluster::{ClusterAction, CoordinatorView};
+use crate::ids::NodeId;
 use std::time::Duration;
+
+/// The primary yields only to a running standby. The order must not take effect much later, when that node returns.
+pub(super) fn yielding(view: &CoordinatorView<'_>, holder: NodeId, order: &FailoverOrder) -> Step {
+    let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
+    let waited = Duration::from_millis(view.wall.0.saturating_sub(order.since.0));
+    let failure = format!(
+        "node \"{}\" remains the primary: it saw no running standby on node \"{}\" within {} s",
+        view.name(holder),
+        view.name(order.to),
+        limit.as_secs()
+    );
+    let wait = Wait::working(Decision::rest("primary-has-not-yielded"));
+    Step::Wait(wait.until(view.now.plus(limit.saturating_sub(waited)), failure))
+}
 
 /// An order that stays blocked must not keep the cluster without a primary. It fails, and any eligible node is promoted.
 pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, order: &FailoverOrder) -> Step {

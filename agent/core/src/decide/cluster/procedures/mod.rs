@@ -80,10 +80,17 @@ impl<'a> Procedure<'a> {
     }
 
     /// The procedures that leave the primary running, in order of precedence.
-    fn others(state: &'a ClusterState) -> impl Iterator<Item = Procedure<'a>> {
+    fn others(
+        state: &'a ClusterState,
+        primary: Primary<'_>,
+    ) -> impl Iterator<Item = Procedure<'a>> + use<'a> {
+        let serves = matches!(primary, Primary::Serving(_));
+        let order = state.failover_order.as_ref().filter(|_| serves);
         let reinits = state.procedures.reinits.iter();
-        reinits
-            .map(|(node, reinit)| Procedure::Reinit(*node, reinit))
+        order
+            .map(Procedure::ManualFailover)
+            .into_iter()
+            .chain(reinits.map(|(node, reinit)| Procedure::Reinit(*node, reinit)))
             .chain(
                 state
                     .procedures
@@ -124,6 +131,9 @@ impl<'a> Procedure<'a> {
             (Procedure::PgUpgrade(phase), Primary::Ended(ended)) => pg_upgrade::step(view, ended, phase),
             (Procedure::ManualFailover(order), Primary::Ended(ended)) => {
                 manual_failover::step(view, ended, order)
+            }
+            (Procedure::ManualFailover(order), Primary::Serving(holder)) => {
+                manual_failover::yielding(view, holder, order)
             }
             (Procedure::Restore(_), Primary::Serving(holder)) => restore::stopping(view, holder),
             (Procedure::SiteFollow, Primary::Serving(holder)) => site::stopping(view, holder),

@@ -3,7 +3,8 @@
 use super::runner::WINDOW_MS;
 use super::step::{Start, Step, Wait};
 use crate::cluster::{
-    Command, ProcedureKind, RestartAct, RestartCandidate, RestartOrder, RestartPlan, RestartSelection,
+    Command, ProcedureKey, ProcedureKind, RestartAct, RestartCandidate, RestartOrder, RestartPlan,
+    RestartSelection,
 };
 use crate::decide::Decision;
 use crate::decide::cluster::{ClusterAction, CoordinatorView};
@@ -164,6 +165,16 @@ fn blocked(reason: Reason) -> Wait {
     Wait::blocked(Decision::wait("restart-blocked", reason))
 }
 
+/// The primary's turn in a scheduled restart gets one more window, because slow standbys may have used up the first.
+fn has_missed_its_window(view: &CoordinatorView<'_>, order: &RestartOrder) -> bool {
+    let key = ProcedureKey::new(ProcedureKind::Restart, &order.request);
+    let turn_began = view.state.procedures.find(&key).map(|record| record.step_since);
+    order.due.is_some_and(|due| {
+        let since = turn_began.map_or(due, |began| began.max(due));
+        view.wall.0 > since.0.saturating_add(WINDOW_MS)
+    })
+}
+
 /// The old primary restarts when it rejoins as a standby.
 fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
     const ID: &str = "another-node-takes-over";
@@ -180,6 +191,9 @@ fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
         }
         None => {}
     }
+    if has_missed_its_window(view, order) {
+        return Step::Fail("the scheduled time window has passed: no standby could take over".to_owned());
+    }
     if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
         let reason = Reason::shut(ID, rejected.to_string(), "The restart continues afterward.");
         return Step::Wait(blocked(reason));
@@ -192,8 +206,8 @@ fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
         Err(unfit) => Step::Wait(blocked(Reason::shut(
             ID,
             unfit.found,
-            "Wait for an eligible standby, or run \"pgctl restart --in-place\". Writes are unavailable \
-             during an in-place restart.",
+            "Wait for an eligible standby, or cancel the restart and run \"pgctl restart --in-place\". Writes \
+             are unavailable during an in-place restart.",
         ))),
     }
 }

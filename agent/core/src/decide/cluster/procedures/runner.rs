@@ -41,7 +41,7 @@ impl<'a> Runner<'a> {
 
     /// The first action of the other procedures. One that waits holds up no other.
     pub fn advance(&mut self) -> Option<Decision<ClusterAction>> {
-        Procedure::others(&self.view.state).find_map(|procedure| {
+        Procedure::others(&self.view.state, self.primary).find_map(|procedure| {
             let decision = self.run(procedure)?;
             if decision.actions.is_empty() {
                 self.reasons.extend(decision.reasons);
