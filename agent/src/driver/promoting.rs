@@ -8,7 +8,7 @@ use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::decide::node::{Conf, Grant};
 use agent_core::ids::Epoch;
 use agent_ports::wall_time::stamp as wall;
-use agent_postgres::PgError;
+use agent_postgres::{PgError, SLOT_PREFIX, UPGRADE_SLOTS};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(super) async fn promote(
         if let Some(pledged) = state.granted_at {
             server.instance.replay_to(pledged, PROMOTION).await?;
         }
-        drop_deleted_slots(node, server, &state).await;
+        reconcile_slots(node, server, &state).await;
         wanted.suspends_summarizer = server.instance.summarizer_is_failing().await;
         if wanted.suspends_summarizer {
             tracing::warn!("the WAL summarizer is failing; turning it off for the promotion");
@@ -93,8 +93,9 @@ pub(super) async fn promote(
     }
 }
 
-/// Drops this standby's copies of logical slots that the previous primary no longer had when it last reported.
-async fn drop_deleted_slots(node: &Node, server: &ServerSide, state: &ClusterState) {
+/// Drops this standby's copies of logical slots that the previous primary no longer had when it last reported, and
+/// records the slots that this standby lacks.
+async fn reconcile_slots(node: &Arc<Node>, server: &ServerSide, state: &ClusterState) {
     let reports = node.reports.view();
     let last_report = || {
         let previous = state.history.iter().nth_back(1)?;
@@ -105,10 +106,28 @@ async fn drop_deleted_slots(node: &Node, server: &ServerSide, state: &ClusterSta
         let served = previous.opened_at.is_some() && rule.data.get(&previous.holder) == Some(&pg.data?);
         served.then_some((pg.slot_names.as_ref()?, node.clock.now().since(*at)))
     };
-    if let Some((names, age)) = last_report()
-        && let Err(error) = server.instance.drop_slot_copies_except(names, age).await
-    {
+    let Some((names, age)) = last_report() else {
+        return;
+    };
+    if let Err(error) = server.instance.drop_slot_copies_except(names, age).await {
         tracing::warn!(%error, "could not drop the copies of deleted logical replication slots");
+    }
+    let observed = node.observed.borrow().clone();
+    let own = observed.as_ref().and_then(|(_, pg)| pg.slot_names.as_ref());
+    // PostgreSQL's own temporary slots begin with "pg_".
+    let is_internal = |name: &String| {
+        [SLOT_PREFIX, UPGRADE_SLOTS, "pg_"]
+            .iter()
+            .any(|it| name.starts_with(it))
+    };
+    let is_lost = |name: &&String| !is_internal(name) && own.is_some_and(|own| !own.contains(name));
+    let lost: Vec<&str> = names.iter().filter(is_lost).map(String::as_str).collect();
+    if !lost.is_empty() {
+        let text = format!(
+            "promoted without these replication slots of the previous primary: {}",
+            lost.join(", ")
+        );
+        note(node, "slots-lost", text);
     }
 }
 

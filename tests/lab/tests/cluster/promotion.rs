@@ -2,7 +2,7 @@
 
 use crate::scene::{RECOVERY, Scene, until_value, with_goods};
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, Lab, sql};
+use lab::{Cluster, Lab, sql, wait_until};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
@@ -172,4 +172,32 @@ async fn a_logical_consumer_that_was_ahead_of_the_standbys_skips_no_new_commit()
     let beyond = format!("SELECT pg_current_wal_insert_lsn() > '{resumes}'");
     assert_eq!(sql::value(cluster.node("n2").pg_address()?, &beyond).await?, "t");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_names_the_slots_that_it_loses() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "slotlost")
+        .parameter("wal_level", "logical")
+        .build()?;
+    let (_, primary) = with_goods(&mut cluster).await?;
+    // A pause keeps the standbys from restarting for their copies.
+    cluster.pgctl_ok(&["pause"]).await?;
+    sql::query(
+        primary,
+        "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
+    )
+    .await?;
+    wait_until("the standbys know the slot", RECOVERY, || async {
+        ensure!(cluster.pgctl_ok(&["explain", "--shut"]).await?.contains("cdc"));
+        Ok(())
+    })
+    .await?;
+    cluster.pgctl_ok(&["failover", "--to", "n2", "--yes"]).await?;
+    wait_until("the loss is recorded", RECOVERY, || async {
+        let events = crate::orders::events(&cluster, "slots-lost").await?;
+        ensure!(events.len() == 1 && events[0].ends_with(": cdc"), "{events:?}");
+        Ok(())
+    })
+    .await
 }

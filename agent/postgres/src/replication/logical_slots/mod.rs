@@ -170,7 +170,14 @@ impl Instance {
             let found = plan(&own, &theirs, terms.by_server, &inner.known.1);
             let missing = found.missing.iter().map(|slot| slot.name.clone());
             let since = |name: String| {
+                // A slot whose copy was invalidated has existed for long enough.
+                let had_copy = own.iter().any(|copy| copy.name == name);
                 let since = inner.missing.get(&name).copied();
+                let since = since.or_else(|| {
+                    Instant::now()
+                        .checked_sub(LASTS)
+                        .filter(|_| had_copy && found.remove.contains(&name))
+                });
                 (name, since.unwrap_or_else(Instant::now))
             };
             inner.missing = missing.map(since).collect();
