@@ -38,11 +38,15 @@ impl Job<'_> {
 
     async fn make_a_copy(&self, successor: &Successor) -> Result<(), String> {
         let told = |error: agent_postgres::PgError| error.to_string();
+        // This is checked again after the copy, which a retry should not repeat in vain.
+        let old = self.old()?;
+        for database in &self.databases(&old).await? {
+            schema::require_replica_identities(&old.open(&database.name).await?, self.upgrade.to).await?;
+        }
         self.server.begin_successor(successor).await.map_err(told)?;
         self.server.check_successor(successor).await.map_err(told)?;
         self.note("copying the data files", false, None).await;
         self.server.copy_for(successor).await.map_err(told)?;
-        let old = self.old()?;
         let databases = self.databases(&old).await?;
         let end = self.begin_replication(&old, &databases).await?;
         self.note("converting the copy with pg_upgrade", false, None)
@@ -57,7 +61,7 @@ impl Job<'_> {
         for database in databases {
             let session = old.open(&database.name).await?;
             // The copy has no system id of its own yet, and no rows are copied, whose slots would bear it.
-            schema::prepare(&session, "0", self.state.level).await?;
+            schema::prepare(&session, "0", self.upgrade.to, self.state.level).await?;
             link::publish(&session).await?;
             link::drop_slot(&session, database).await?;
             end = end.max(link::make_first_slot(&session, database).await?);

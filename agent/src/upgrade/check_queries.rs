@@ -245,7 +245,7 @@ pub(super) const CHECKS: &[Check] = &[
         verdict: Verdict::Warn,
         sql: "SELECT subname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
               WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade'",
-        next: "Subscriptions are not copied, and the cutover asks you to accept that. Recreate them on the new cluster after the cutover.",
+        next: "Subscriptions are not copied, and the cutover asks you to accept that. Disable them before it, and recreate them on the new cluster afterward.",
     },
     Check {
         id: "event-triggers",

@@ -106,7 +106,7 @@ impl Job<'_> {
         }
         for database in &databases {
             let session = old.open(&database.name).await?;
-            schema::prepare(&session, &system_id, self.state.level).await?;
+            schema::prepare(&session, &system_id, self.upgrade.to, self.state.level).await?;
             programs.carry_schema(&old, &new, database).await?;
             link::publish(&session).await?;
             link::publish(&new.open(&database.name).await?).await?;
@@ -170,6 +170,12 @@ impl Job<'_> {
     pub(super) async fn follow(&self) -> Result<(), StepError> {
         let (old, new) = (self.old()?, self.new_side().await?);
         let databases = self.databases(&old).await?;
+        // After a rollback, the slots can survive such a failover. Without them, every database is copied again.
+        if super::continuity::lost_commits_since(&old, self.upgrade.phase_since) {
+            for database in &databases {
+                link::drop_slot(&old.open(&database.name).await?, database).await?;
+            }
+        }
         for database in &databases {
             let link = Link {
                 from: &old,

@@ -28,6 +28,8 @@ struct Table {
 struct Carried {
     /// In the order in which they were made.
     tables: Vec<Table>,
+    /// A table of the application has a foreign key to one of them.
+    is_referenced: bool,
     /// The statements that gave the other side what it has by now. Most often there is nothing new when clients wait.
     done: String,
 }
@@ -64,6 +66,7 @@ impl ExtensionRows {
                 found.left.push(format!("{name} (more than {MOST} rows)"));
             } else {
                 let carried = found.carried.entry(extension.clone()).or_default();
+                carried.is_referenced |= is_referenced(to, name).await?;
                 carried.tables.push(Table {
                     name: name.clone(),
                     condition: condition.clone(),
@@ -109,6 +112,10 @@ impl Carried {
     /// What makes the rows of the other side these. Several statements without a word about transactions are one.
     async fn statements(&self, from: &Session) -> Result<String, String> {
         let mut sql = vec!["SET CONSTRAINTS ALL DEFERRED".to_owned()];
+        if self.is_referenced {
+            // The deletion would cascade to the application's rows. Otherwise the extension's triggers must fire.
+            sql.push("SET LOCAL session_replication_role = replica".to_owned());
+        }
         let emptied = self.tables.iter().rev();
         sql.extend(emptied.map(|table| format!("DELETE FROM {} {}", table.name, table.condition)));
         for Table {
@@ -155,6 +162,15 @@ fn tables() -> String {
          WHERE c.relkind = 'r' AND (to_regclass('{OWN_SCHEMA}.other_side') IS NOT NULL \
          OR e.extname = ANY (string_to_array({GIVEN}, E'\\n'))) ORDER BY c.oid"
     )
+}
+
+async fn is_referenced(session: &Session, table: &str) -> Result<bool, String> {
+    let sql = format!(
+        "SELECT 1 FROM pg_constraint WHERE contype = 'f' AND confrelid = to_regclass({}) \
+         AND NOT EXISTS (SELECT FROM pg_extension WHERE conrelid = ANY (extconfig) AND confrelid = ANY (extconfig)) LIMIT 1",
+        sql_literal(table)
+    );
+    Ok(text(session, DOING, &sql).await?.is_some())
 }
 
 async fn columns(session: &Session, table: &str) -> Result<Vec<String>, String> {

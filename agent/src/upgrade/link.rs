@@ -115,8 +115,12 @@ impl Link<'_> {
             None => {}
         }
         if copy {
+            let from = self.from.open(&self.database.name).await?;
+            // After an interrupted rollback, reverse replication would carry the TRUNCATE below to the clients' cluster.
+            unsubscribe(&from).await?;
+            drop_slot(&to, self.database).await?;
             // Of an attempt that ended between the slot and the subscription.
-            drop_slot(&self.from.open(&self.database.name).await?, self.database).await?;
+            drop_slot(&from, self.database).await?;
             // Of an earlier copy there may be rows.
             let has_rows = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
             if text(&to, doing, has_rows).await?.is_some()

@@ -1,5 +1,6 @@
 //! Roles, databases and schemas, carried over by the new version's own programs.
 
+use super::check_queries::CHECKS;
 use super::link::text;
 use super::primary::{Primary, asked};
 use super::wal_marker;
@@ -46,7 +47,7 @@ pub(super) async fn databases(old: &Session) -> Result<Vec<Database>, String> {
 
 /// What the upgrade needs in a database: a marker that shows how far the other side is, and a guard against changes of the
 /// schema, which logical replication does not carry.
-pub(super) async fn prepare(session: &Session, system_id: &str, level: u64) -> Result<(), String> {
+pub(super) async fn prepare(session: &Session, system_id: &str, to: u32, level: u64) -> Result<(), String> {
     let there = format!(
         "SELECT 1 FROM pg_namespace WHERE nspname = {}",
         sql_literal(OWN_SCHEMA)
@@ -59,6 +60,7 @@ pub(super) async fn prepare(session: &Session, system_id: &str, level: u64) -> R
     if found.is_some() {
         return Ok(());
     }
+    require_replica_identities(session, to).await?;
     // The event triggers prevent new publications from here on.
     let published = text(session, doing, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
     let marker = match published {
@@ -76,6 +78,21 @@ pub(super) async fn prepare(session: &Session, system_id: &str, level: u64) -> R
         .map_err(|error| error.to_string())
 }
 
+/// Fails if publishing a table would make its updates fail. Tables and databases can be newer than the plan.
+pub(super) async fn require_replica_identities(session: &Session, to: u32) -> Result<(), String> {
+    let checks = CHECKS.iter();
+    for check in checks.filter(|check| ["replica-identity", "generated-identity"].contains(&check.id)) {
+        let sql = format!(
+            "SELECT format('%s in database %I', found, current_database()) FROM ({}) checked (found) LIMIT 1",
+            check.sql.replace("$TO", &to.to_string())
+        );
+        if let Some(table) = text(session, "check the replica identities", &sql).await? {
+            return Err(format!("cannot replicate table {table}. {}", check.next));
+        }
+    }
+    Ok(())
+}
+
 const MARKER_TABLE: &str = "CREATE TABLE pgctl_upgrade.mark (id int PRIMARY KEY, turn bigint NOT NULL);";
 /// Replaces the table where a `FOR ALL TABLES` publication would include it.
 const MARKER_SEQUENCE: &str = "CREATE SEQUENCE pgctl_upgrade.mark;";
@@ -91,10 +108,12 @@ BEGIN
     END IF;
     IF tg_event = 'sql_drop' THEN
         SELECT object_identity INTO what FROM pg_event_trigger_dropped_objects()
-        WHERE NOT is_temporary AND original LIMIT 1;
+        WHERE NOT is_temporary AND original
+          AND (object_type <> 'subscription' OR object_identity = 'pgctl_upgrade') LIMIT 1;
     ELSE
         SELECT coalesce(object_identity, command_tag) INTO what FROM pg_event_trigger_ddl_commands()
         WHERE schema_name IS DISTINCT FROM 'pg_temp'
+          AND (object_type IS DISTINCT FROM 'subscription' OR object_identity = 'pgctl_upgrade')
           AND command_tag NOT IN ('REINDEX', 'REFRESH MATERIALIZED VIEW', 'COMMENT') LIMIT 1;
     END IF;
     IF what IS NOT NULL THEN

@@ -1,5 +1,6 @@
 //! Clients change sides: what is made ready before, and the one entry that says who serves.
 
+use super::continuity::lost_commits_since;
 use super::executor::Job;
 use super::forwarding::route_subscriptions;
 use super::gate::{Difference, Direction, Gate};
@@ -34,6 +35,11 @@ impl Job<'_> {
         };
         let ready = async {
             fit?;
+            if lost_commits_since(&old, self.upgrade.phase_since) {
+                return Err(
+                    "the old cluster failed over with data loss, so the new one may have diverged".to_owned(),
+                );
+            }
             let (forwards, obstacles) = self.decide_on_forwarding().await?;
             let publisher = if forwards {
                 old.through_bypass(self.upgrade)
@@ -134,6 +140,7 @@ impl Job<'_> {
                 tokio::time::sleep(POLL).await;
             }
             self.tell_pause(begun, &ready.remarks(passed.remarks)).await;
+            agent_ports::failpoint::reach("rollback-recorded");
             turnover::reverse(&old, &new, &databases).await?;
         } else {
             turnover::leave_readers(&ready.pairs).await;

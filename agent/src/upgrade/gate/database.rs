@@ -12,7 +12,10 @@ pub(super) const OBJECTS: &str = include_str!("objects.sql");
 /// What a cutover would lose or duplicate, by name and detail.
 const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
     SELECT 'unlogged-table:' || oid::regclass, 'has rows, which are not replicated' FROM pg_class \
-    WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0";
+    WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0 \
+    UNION ALL SELECT 'enabled-subscription:' || subname, 'would keep writing to the cluster that loses the clients; disable it' \
+    FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+    WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' AND subenabled";
 const ONLY_ON_THE_OLD_CLUSTER: &str = "SET LOCAL search_path = pg_catalog; \
     SELECT 'subscription:' || subname, 'is not copied' FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' \

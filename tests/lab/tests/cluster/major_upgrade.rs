@@ -26,6 +26,8 @@ CREATE TABLE shop.parts_1 PARTITION OF shop.parts FOR VALUES IN (1);
 INSERT INTO shop.parts SELECT 1, n FROM generate_series(1, 100) n;
 CREATE TABLE shop.jobs (id int PRIMARY KEY, job text);
 INSERT INTO shop.jobs VALUES (1, 'its own'), (2, 'nightly');
+CREATE TABLE shop.runs (id int PRIMARY KEY, job int REFERENCES shop.jobs ON DELETE CASCADE);
+INSERT INTO shop.runs VALUES (1, 2);
 ALTER ROLE app SET work_mem = '7MB';
 ALTER TABLE lab_writes REPLICA IDENTITY FULL;
 ";
@@ -41,7 +43,7 @@ INSERT INTO shop.jobs VALUES (3, 'hourly');";
 const CONTENT: &str =
     "SELECT (SELECT count(*) || md5(string_agg(o::text, ',' ORDER BY id)) FROM shop.orders o)
     || (SELECT count(*) FROM shop.parts) || (SELECT last_value FROM shop.unowned)
-    || (SELECT last_value FROM shop.orders_id_seq)";
+    || (SELECT last_value FROM shop.orders_id_seq) || (SELECT count(*) FROM shop.runs)";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_go_to_the_new_version_and_back_and_nothing_is_lost() -> Result<()> {

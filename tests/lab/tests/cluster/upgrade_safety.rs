@@ -229,3 +229,68 @@ async fn an_upgrade_adds_nothing_to_a_publication_of_all_tables_and_moves_every_
     scene.writer.stop().await;
     scene.cluster.pgctl_ok(&["upgrade", "compare"]).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_right_after_a_rollback_does_not_empty_the_old_cluster() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let (mut scene, primary) = following_across_nodes(&lab, old, new).await?;
+    sql::query(primary, INSERT).await?;
+    let cluster = &mut scene.cluster;
+    cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
+    cluster.node("n2").arm_failpoint("rollback-recorded")?;
+    // The agent dies before it replies.
+    let mut rollback = cluster.pgctl_command()?;
+    rollback.args(["upgrade", "rollback", "--yes"]);
+    let _rollback = tokio::process::Command::from(rollback)
+        .kill_on_drop(true)
+        .spawn()?;
+    cluster.node("n2").wait_for_failpoint("rollback-recorded").await?;
+    cluster.node_mut("n2").power_off()?;
+    assert_eq!(cluster.wait_for_primary(RECOVERY).await?, "n1");
+    cluster.node_mut("n2").start().await?;
+    let node = scene.cluster.node("n1");
+    let copied = "SELECT count(*) > 0 AND bool_and(srsubstate = 'r') FROM pg_subscription_rel";
+    until_locally(&lab, node, 5433, copied, "t").await?;
+    until_phase(&scene, "following").await?;
+    assert_eq!(sql::value(node.pg_address()?, COUNT).await?, "100");
+    assert_eq!(locally(&lab, node, 5433, COUNT)?, "100");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_table_without_a_key_stays_writable_and_a_subscription_can_be_moved() -> Result<()> {
+    const SUBSCRIBE: &str = "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION feed \
+                             WITH (connect = false); ALTER SUBSCRIPTION feed ENABLE";
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let (scene, primary) = following_across_nodes(&lab, old, new).await?;
+    let cluster = &scene.cluster;
+    sql::query(primary, "CREATE DATABASE model IS_TEMPLATE true").await?;
+    sql::query_in(primary, "model", "CREATE TABLE keyless AS SELECT 1 AS id").await?;
+    sql::query(primary, "CREATE DATABASE late TEMPLATE model").await?;
+    wait_until("the status names the table", RECOVERY, || async {
+        let status = cluster.pgctl_ok(&["upgrade", "status"]).await?;
+        ensure!(status.contains("keyless"), "{status}");
+        Ok(())
+    })
+    .await?;
+    let repair = "UPDATE keyless SET id = 2; ALTER TABLE keyless ADD PRIMARY KEY (id)";
+    sql::query_in(primary, "late", repair).await?;
+    until_phase(&scene, "following").await?;
+
+    sql::query(primary, SUBSCRIBE).await?;
+    let cutover = ["upgrade", "cutover", "--yes", "--accept", "subscription:*"];
+    let refusal = cluster.pgctl(&cutover).await?;
+    let said = String::from_utf8_lossy(&refusal.stderr);
+    ensure!(said.contains("enabled-subscription:postgres:feed"), "{refusal:?}");
+    sql::query(primary, "ALTER SUBSCRIPTION feed DISABLE").await?;
+    cluster.pgctl_ok(&cutover).await?;
+    let serving = writable(&new_servers(&cluster.pg_addresses())).await?;
+    sql::query(serving, SUBSCRIBE).await?;
+    let removal = "ALTER SUBSCRIPTION feed DISABLE; ALTER SUBSCRIPTION feed SET (slot_name = NONE); \
+                   DROP SUBSCRIPTION feed";
+    sql::query(serving, removal).await?;
+    ensure!(sql::query(serving, "CREATE TABLE frozen ()").await.is_err());
+    Ok(())
+}
