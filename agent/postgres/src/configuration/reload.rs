@@ -53,6 +53,7 @@ impl Instance {
                 .off_thread(move |instance| instance.write_configuration(&conf))
                 .await;
         };
+        let admitted = self.admit_waiting_clients(conf, &postmaster).await?;
         let begun = Instant::now();
         let wanted = conf.clone();
         let changed = self
@@ -62,7 +63,7 @@ impl Instance {
             .confirmed()
             .filter(|known| known.postmaster == postmaster.pid);
         if !changed && known.as_ref().is_some_and(|known| known.conf == *conf) {
-            return Ok(false);
+            return Ok(admitted);
         }
         tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
         let (flushed, in_force) = tokio::join!(
@@ -72,6 +73,30 @@ impl Instance {
         in_force?;
         tracing::debug!(after = ?begun.elapsed(), "applied the new server configuration");
         flushed.map(|()| changed)
+    }
+
+    /// Admits clients before the other files are compared, if that is the only change in `conf`. True if it did.
+    /// Refusing clients takes no such shortcut, because it depends on the entries in `pg_hba.conf`.
+    async fn admit_waiting_clients(
+        &self,
+        conf: &ServerConf,
+        postmaster: &Postmaster,
+    ) -> Result<bool, PgError> {
+        let refusing = ServerConf {
+            refuse_clients: true,
+            ..conf.clone()
+        };
+        let known = self
+            .confirmed()
+            .filter(|known| known.postmaster == postmaster.pid && known.conf == refusing);
+        if conf.refuse_clients || conf.upstream.is_some() || known.is_none() {
+            return Ok(false);
+        }
+        let wanted = conf.clone();
+        self.off_thread(move |instance| instance.write_door(&wanted))
+            .await?;
+        self.put_into_force(conf, postmaster, true, known).await?;
+        Ok(true)
     }
 
     /// Has the server read what is written. `known`: what it is known to have until then.
