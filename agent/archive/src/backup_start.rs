@@ -46,7 +46,12 @@ impl Job {
         // A standby can summarize WAL that it never replays, so summaries are not used across a timeline change.
         let timeline = (self.archive.sight)().timeline;
         let summarized = chain.last().zip(repositories.first()).filter(|(parent, _)| {
-            source.server_version >= SUMMARIES_VERSION && parent.timeline == timeline && interrupted.is_none()
+            // pg_checksums rewrites every page without WAL.
+            let had_checksums = parent.blocks.as_ref().and_then(|blocks| blocks.checksums) == Some(true);
+            source.server_version >= SUMMARIES_VERSION
+                && parent.timeline == timeline
+                && interrupted.is_none()
+                && (had_checksums || !source.checksums)
         });
         let mut by_server = None;
         if let Some((parent, repository)) = summarized {

@@ -245,7 +245,9 @@ impl RecoveryOrder {
             .map(|(_, open)| open);
         let is_unread = |at: Lsn| {
             let is_past = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
-            self.start.is_some_and(|start| at < start) || self.ends.iter().any(is_past)
+            // A timeline can go on after a fork, for example after an in-place restore.
+            let is_last = number >= self.reach.1;
+            self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(is_past))
         };
         match check_continuation(segment.start(bytes), content, before, alone) {
             Ok(None) => Ok(()),
@@ -410,6 +412,31 @@ mod tests {
         assert_eq!(got[..own], content[..own]);
         assert!(got[own..].iter().all(|byte| *byte == 0), "the next timeline's");
         assert_eq!(fetch(11).await, None, "there the timeline was left");
+    }
+
+    #[test]
+    fn damage_after_a_fork_is_tolerated_only_in_the_last_segment() {
+        let mut content = crate::wal_check::tests::wal(5 * MIB, 77, &[104]).0[..1 << 20].to_vec();
+        content[5_000] ^= 1;
+        let (segment, data) = (
+            Segment::numbered(TimelineId(1), 5, MIB),
+            tempfile::tempdir().expect("a directory"),
+        );
+        for (last, is_tolerated) in [(5, true), (9, false)] {
+            let order = RecoveryOrder {
+                to_the_end: true,
+                reach: (TimelineId(1), last),
+                ends: vec![(TimelineId(1), Lsn(4 * MIB))],
+                ..order()
+            };
+            let result = order.reject_damage(
+                segment,
+                &content,
+                order.scan(segment, &content).records,
+                data.path(),
+            );
+            assert_eq!(result.is_ok(), is_tolerated, "{result:?}");
+        }
     }
 
     #[test]

@@ -6,30 +6,71 @@ use crate::repository::Repository;
 use crate::wal::{Source, Stored, WalFileContent};
 use crate::wal_check::{Damage, OpenRecord, check_records};
 use crate::wal_name::{Segment, WalName};
+use crate::wal_records::FIRST_HEADER;
 use agent_core::pg::Lsn;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Intact {
     Ours(Damage),
     Archived(Damage),
+    /// They differ only after a switch record, where nothing is read.
+    Both,
+}
+
+/// The archived WAL around a segment. It has the other parts of the records that cross the segment's boundaries.
+#[derive(Default)]
+struct Neighbors {
+    before: Option<OpenRecord>,
+    next: Option<Vec<u8>>,
+}
+
+impl Neighbors {
+    fn check(&self, start: Lsn, content: &[u8]) -> Result<Option<OpenRecord>, Damage> {
+        let open = check_records(start, content, self.before.clone())?;
+        let end = Lsn(start.0 + content.len() as u64);
+        let next = self
+            .next
+            .as_ref()
+            .map(|next| check_records(end, next, open.clone()));
+        match next {
+            Some(Err(damage)) if damage.at < end => Err(damage),
+            _ => Ok(open),
+        }
+    }
 }
 
 /// Which copy is the intact version of the other. `None` if both or neither are valid, or if they differ before the damage:
 /// two servers may then have written under one name.
-fn intact(start: Lsn, ours: &[u8], archived: &[u8], before: Option<OpenRecord>) -> Option<Intact> {
+fn intact(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighbors) -> Option<Intact> {
+    let differs = |(one, other): (&u8, &u8)| one != other;
+    let first = ours.iter().zip(archived).position(differs)?;
+    let last = ours.iter().zip(archived).rposition(differs)?;
     let explains = |damage: Damage| {
-        // A record that began in the previous segment also fails if another server wrote that segment.
-        let valid = usize::try_from(damage.at.0.checked_sub(start.0)?).ok()?;
-        (ours.get(..valid)? == archived.get(..valid)?).then_some(damage)
+        let is_explained = match damage.at.0.checked_sub(start.0) {
+            Some(valid) => valid <= first as u64,
+            // A record that began in the previous segment also fails if another server wrote that segment. The records
+            // after it would then differ too.
+            None => last < FIRST_HEADER + continued_bytes(ours).min(continued_bytes(archived)),
+        };
+        is_explained.then_some(damage)
     };
-    match (
-        check_records(start, ours, before.clone()),
-        check_records(start, archived, before),
-    ) {
+    match (neighbors.check(start, ours), neighbors.check(start, archived)) {
         (Ok(_), Err(damage)) => explains(damage).map(Intact::Ours),
         (Err(damage), Ok(_)) => explains(damage).map(Intact::Archived),
+        (Ok(None), Ok(None)) => {
+            let mut common = ours.to_vec();
+            // No page header or record is valid with these bytes.
+            common[first..].fill(0xAA);
+            (neighbors.check(start, &common) == Ok(None)).then_some(Intact::Both)
+        }
         _ => None,
     }
+}
+
+/// `xlp_rem_len` of the first page.
+fn continued_bytes(segment: &[u8]) -> usize {
+    let field = segment.get(16..).and_then(<[u8]>::first_chunk);
+    field.map_or(0, |field| u32::from_le_bytes(*field) as usize)
 }
 
 impl Repository {
@@ -55,13 +96,10 @@ impl Repository {
         if archived == file.content() {
             return Ok(Some(Stored::Already));
         }
-        let before = self.open_record_before(segment, file.segment_bytes, source).await;
-        match intact(
-            segment.start(file.segment_bytes),
-            file.content(),
-            &archived,
-            before,
-        ) {
+        let neighbors = self.neighbors(segment, file.segment_bytes, source).await;
+        let start = segment.start(file.segment_bytes);
+        match intact(start, file.content(), &archived, &neighbors) {
+            Some(Intact::Both) => Ok(Some(Stored::Already)),
             None => Ok(None),
             Some(Intact::Archived(damage)) => Ok(Some(Stored::Superseded(damage))),
             Some(Intact::Ours(_)) => Ok(match self.replace_damaged(key, object, file, source).await? {
@@ -71,13 +109,20 @@ impl Repository {
         }
     }
 
-    async fn open_record_before(&self, segment: Segment, bytes: u64, source: &Source) -> Option<OpenRecord> {
-        let previous = Segment::numbered(segment.timeline, segment.number(bytes).checked_sub(1)?, bytes);
-        let fetched = self
-            .get_wal(&source.line, WalName::Segment(previous))
-            .await
-            .ok()?;
-        check_records(previous.start(bytes), &fetched.content, None).ok()?
+    /// A segment that cannot be read is left out. The archiver's next attempt may find it.
+    async fn neighbors(&self, segment: Segment, bytes: u64, source: &Source) -> Neighbors {
+        let read = |number: Option<u64>| async move {
+            let name = WalName::Segment(Segment::numbered(segment.timeline, number?, bytes));
+            Some(self.get_wal(&source.line, name).await.ok()?.content)
+        };
+        let number = segment.number(bytes);
+        let previous = read(number.checked_sub(1)).await;
+        let before =
+            previous.and_then(|content| check_records(Lsn((number - 1) * bytes), &content, None).ok()?);
+        Neighbors {
+            before,
+            next: read(number.checked_add(1)).await,
+        }
     }
 }
 
@@ -93,7 +138,7 @@ mod tests {
             damaged.into_iter().for_each(|at| bytes[at] ^= 1);
             bytes
         };
-        let judge = |ours: &[u8], archived: &[u8]| intact(Lsn(0), ours, archived, None);
+        let judge = |ours: &[u8], archived: &[u8]| intact(Lsn(0), ours, archived, &Neighbors::default());
         let (good, bad) = (segment(&[104], None), segment(&[104], Some(5_000)));
         assert!(matches!(judge(&good, &bad), Some(Intact::Ours(_))));
         assert!(matches!(judge(&bad, &good), Some(Intact::Archived(_))));
@@ -108,8 +153,50 @@ mod tests {
         let before = check_records(Lsn(0), &ours[..SEGMENT], None).expect("valid");
         assert!(before.is_some());
         assert_eq!(
-            intact(Lsn(SEGMENT as u64), &ours[SEGMENT..], &theirs[SEGMENT..], before),
+            intact(
+                Lsn(SEGMENT as u64),
+                &ours[SEGMENT..],
+                &theirs[SEGMENT..],
+                &Neighbors { before, next: None }
+            ),
             None
         );
+    }
+
+    #[test]
+    fn damage_in_a_record_that_crosses_a_boundary_is_resolved() {
+        let good = wal(0, 1, &[20_000]).0;
+        let before = check_records(Lsn(0), &good[..SEGMENT], None).expect("valid");
+        let next = Some(good[SEGMENT..].to_vec());
+        for (start, at, neighbors) in [
+            (0, SEGMENT - 1, Neighbors { before: None, next }),
+            (SEGMENT, 50, Neighbors { before, next: None }),
+        ] {
+            let (start, good) = (Lsn(start as u64), &good[start..start + SEGMENT]);
+            let mut bad = good.to_vec();
+            bad[at] ^= 1;
+            assert!(
+                matches!(intact(start, good, &bad, &neighbors), Some(Intact::Ours(_))),
+                "{at}"
+            );
+            assert!(
+                matches!(intact(start, &bad, good, &neighbors), Some(Intact::Archived(_))),
+                "{at}"
+            );
+            assert_eq!(intact(start, good, &bad, &Neighbors::default()), None);
+        }
+    }
+
+    #[test]
+    fn only_a_difference_after_a_switch_is_no_conflict() {
+        let mut switched = wal(0, 1, &[100]).0[..SEGMENT].to_vec();
+        test_support::end_wal_segment(&mut switched);
+        let mut other = switched.clone();
+        other[SEGMENT - 1] ^= 1;
+        let judge = |other: &[u8]| intact(Lsn(0), &switched, other, &Neighbors::default());
+        assert_eq!(judge(&other), Some(Intact::Both));
+        // The system identifier, before the switch.
+        other[24] ^= 1;
+        assert_eq!(judge(&other), None);
     }
 }

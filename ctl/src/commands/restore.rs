@@ -337,6 +337,12 @@ async fn plan_with(
     let sizes = sizes(&chain);
     let entry = chain.last().map(|entry| (*entry).clone());
     let entry = entry.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
+    if entry.damaged_pages {
+        eprintln!(
+            "warning: backup \"{}\" contains pages with invalid checksums",
+            entry.id
+        );
+    }
     // A drill's report that cannot be read is no reason not to restore.
     let pace = pace(&opened.repository, &opened.line).await.ok().flatten();
     let all = sizes.1.iter().fold(sizes.0, |sum, space| sum + space.bytes);

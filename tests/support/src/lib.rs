@@ -84,13 +84,15 @@ fn append(path: &Path, line: &str) {
 pub fn end_wal_segment(segment: &mut [u8]) {
     segment[16..24].fill(0);
     segment[36..40].copy_from_slice(&8192_u32.to_le_bytes());
+    // The transaction ID makes segments with different contents differ in a part that is read.
+    let xid = crc32c::crc32c(&segment[64..]);
     let record = &mut segment[40..64];
     record.fill(0);
     (record[0], record[16]) = (24, 0x40);
-    record[20..].copy_from_slice(&SWITCH_CRC32C.to_le_bytes());
+    record[4..8].copy_from_slice(&xid.to_le_bytes());
+    let checksum = crc32c::crc32c(&record[..20]);
+    record[20..].copy_from_slice(&checksum.to_le_bytes());
 }
-
-const SWITCH_CRC32C: u32 = 0xd29b_2203;
 
 #[cfg(test)]
 mod tests {

@@ -25,7 +25,7 @@ pub struct Interrupted {
     pub stored_bytes: u64,
 }
 
-/// The newest backup that was interrupted within a day, after the newest finished one.
+/// A backup that was interrupted within a day, after the newest finished one.
 ///
 /// # Errors
 /// A store does not answer.
@@ -43,12 +43,24 @@ pub async fn interrupted(
         .map(|entry| entry.begun_ms)
         .fold(now_ms - RESUMABLE_MS, i64::max);
     let ids = first.store.folders(&line.backups()).await?;
-    let mut unfinished = ids
+    let unfinished = ids
         .iter()
         .filter(|id| finished.iter().all(|entry| entry.id != **id));
-    let Some(id) = unfinished.next_back() else {
-        return Ok(None);
-    };
+    // The IDs of scheduled and manual backups do not sort by time together.
+    for id in unfinished.rev() {
+        if let Some(found) = resumable(repositories, line, id, since_ms).await? {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
+async fn resumable(
+    repositories: &[Repository],
+    line: &Line,
+    id: &str,
+    since_ms: i64,
+) -> Result<Option<Interrupted>, Error> {
     let mut count = 0;
     let mut stored_bytes = None;
     let mut listings: Vec<BTreeSet<String>> = Vec::new();
@@ -95,7 +107,7 @@ pub async fn interrupted(
     });
     let parts: Vec<Part> = parts.buffered(CONCURRENCY).try_collect().await?;
     Ok(parts.iter().any(Part::exists).then(|| Interrupted {
-        id: id.clone(),
+        id: id.to_owned(),
         parts,
         stored_bytes: stored_bytes.unwrap_or_default(),
     }))

@@ -418,6 +418,10 @@ async fn an_interrupted_backup_continues_with_current_content() {
     set_page(&mut data, 3, &page(7777, 8));
     data.get_mut(TABLE).expect("table").truncate(6000 * PAGE);
 
+    // A leftover that cannot be resumed, with an ID that sorts last.
+    let leftover = rig.object(&rig.line.part("later", 0));
+    fs::create_dir_all(leftover.parent().expect("a parent")).expect("creates");
+    fs::write(&leftover, "").expect("writes");
     let repositories = std::slice::from_ref(&rig.repository);
     let found = interrupted(repositories, &rig.line, 0).await.expect("lists");
     assert_eq!(
@@ -427,6 +431,7 @@ async fn an_interrupted_backup_continues_with_current_content() {
         None,
         "too old"
     );
+    fs::remove_file(leftover).expect("removes");
     let reuse = Reuse {
         interrupted: found,
         ..Reuse::default()

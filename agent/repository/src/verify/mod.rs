@@ -177,6 +177,11 @@ pub async fn verify(
             .iter()
             .flat_map(|it| it.histories.values().cloned())
             .collect(),
+        last_segments: there
+            .iter()
+            .flat_map(|it| &it.segments)
+            .filter_map(|(timeline, numbers)| Some((*timeline, *numbers.last()?)))
+            .collect(),
     };
     // A share has single parts; only of a whole archive the files can be told.
     let whole: &[&Catalogue] = if share.is_none() { &wanted } else { &[] };

@@ -34,6 +34,8 @@ pub(super) struct Reading<'a, P> {
     pub found: Findings,
     /// The last segment of a timeline is incomplete.
     pub histories: Vec<TimelineHistory>,
+    /// The number of each timeline's last archived segment.
+    pub last_segments: BTreeMap<TimelineId, u64>,
 }
 
 impl<P: FnMut(u64, u64)> Reading<'_, P> {
@@ -93,7 +95,11 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
             Ok(open) => Some((segment.timeline, open?)),
             Err(damage) => {
                 let mut ends = self.histories.iter().flat_map(|history| &history.switches);
-                if !ends.any(|switch| switch.timeline == segment.timeline && switch.end <= damage.at) {
+                let is_last =
+                    self.last_segments.get(&segment.timeline) <= Some(&segment.number(content.len() as u64));
+                if !(is_last
+                    && ends.any(|switch| switch.timeline == segment.timeline && switch.end <= damage.at))
+                {
                     self.found.add(key, Wrong::Unsound, damage.to_string());
                 }
                 None

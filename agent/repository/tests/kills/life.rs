@@ -38,8 +38,22 @@ struct Life {
     made: u64,
 }
 
-/// Works until it is killed.
-pub async fn live(world: World, seed: u64) -> Result<(), Error> {
+/// Takes new backups, and expires the older ones.
+pub async fn replace_backups(world: World) -> Result<(), Error> {
+    let mut life = begin(world, 1).await?;
+    for old in pins(&life.near, &line()).await? {
+        life.world.note(&format!("unpinned {}", old.backup));
+        for repository in life.both() {
+            unpin(&repository, &line(), &old.backup, false).await?;
+        }
+    }
+    for _ in 0..BACKUPS_KEPT {
+        life.back_up().await?;
+    }
+    life.expire().await
+}
+
+async fn begin(world: World, seed: u64) -> Result<Life, Error> {
     world.note("alive");
     let mut dice = Dice(seed);
     let (mut near, mut far) = open(&world).await?;
@@ -54,6 +68,12 @@ pub async fn live(world: World, seed: u64) -> Result<(), Error> {
         far,
     };
     life.take_up().await?;
+    Ok(life)
+}
+
+/// Works until it is killed.
+pub async fn live(world: World, seed: u64) -> Result<(), Error> {
+    let mut life = begin(world, seed).await?;
     loop {
         // Any of them may be the one in which it dies.
         match life.dice.throw(12) {

@@ -127,6 +127,22 @@ async fn check_released(fixture: &str) {
     let made = material::noted::<String>(&world.read_notes(), "made");
     assert!(!made.is_empty(), "{fixture} has no backup");
     exam::examine(&world, material::Records::Noise, true, fixture).await;
+
+    life::replace_backups(World(world.0.clone()))
+        .await
+        .expect(fixture);
+    exam::examine(&world, material::Records::Noise, false, fixture).await;
+    let repository = repository::Repository::open(&world.near()).await.expect("opens");
+    let left = repository::backups(&repository, &material::line())
+        .await
+        .expect("lists");
+    let is_left = |id: &String| left.iter().any(|entry| entry.id == *id);
+    assert!(!made.iter().all(is_left), "{fixture}: nothing has expired");
+    let newest = left.last().expect("a backup");
+    assert!(!made.contains(&newest.id));
+    let into = quick_folder();
+    let restored = repository::restore_into(&repository, newest, into.path(), &[], |_| {}, |_| Ok(())).await;
+    restored.expect(fixture);
 }
 
 #[test]
