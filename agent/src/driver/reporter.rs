@@ -69,10 +69,18 @@ pub fn report(node: &Node) -> NodeReport {
         archive: node.archive.get().map(|archive| archive.borrow().clone()),
         level: FEATURE_LEVEL,
         open_port: Some(node.connector.trust.lets_strangers_in()),
-        silences_ms: node.lease.longest_silences_ms(),
+        silences_ms: node.lease.longest_silences_ms(&incarnations(node)),
         progress: Some(progress),
         work: node.meters.report(),
     }
+}
+
+fn incarnations(node: &Node) -> Vec<(NodeId, u64)> {
+    let view = node.reports.view();
+    let reports = view.reports.values();
+    reports
+        .map(|(_, report)| (report.node, report.incarnation))
+        .collect()
 }
 
 fn progress(node: &Node) -> Progress {

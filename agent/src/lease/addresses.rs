@@ -26,6 +26,8 @@ struct Peer {
     /// When its newest datagram came.
     heard: Option<ClockReading>,
     longest_silence: Option<Duration>,
+    /// The incarnation of its agent, by its reports.
+    agent: Option<u64>,
 }
 
 /// The epoch, the incarnation of the holder's agent, and the round: each renewal has a higher one than those before.
@@ -86,6 +88,25 @@ impl Addresses {
     pub(super) fn expect_every(&mut self, interval: Duration) {
         if std::mem::replace(&mut self.1, interval) != interval {
             self.0.values_mut().for_each(|peer| peer.heard = None);
+        }
+    }
+
+    /// A restart of a peer's agent is no stall, so it begins a new measurement.
+    pub(super) fn runs_as(&mut self, node: NodeId, incarnation: u64) {
+        if let Some(peer) = self.0.get_mut(&node)
+            && peer
+                .agent
+                .replace(incarnation)
+                .is_some_and(|before| before != incarnation)
+        {
+            (peer.heard, peer.longest_silence) = (None, None);
+        }
+    }
+
+    /// Records how late this node's own lease thread woke up. No peer measures a stall that ends in a failover.
+    pub(super) fn stalled(&mut self, me: NodeId, late: Duration) {
+        if let Some(own) = self.0.get_mut(&me) {
+            own.longest_silence = own.longest_silence.max(Some(late));
         }
     }
 
@@ -160,6 +181,11 @@ mod tests {
         assert_eq!(hear(3, 2, 90), [(PEER, 0)]);
         assert_eq!(hear(3, 3, 440), [(PEER, 250)]);
         assert_eq!(hear(5, 1, 9_000), [(PEER, 250)]);
+        book.runs_as(PEER, 1);
+        book.stalled(PEER, Duration::from_secs(3));
+        assert_eq!(book.longest_silences_ms(), [(PEER, 3_000)]);
+        book.runs_as(PEER, 2);
+        assert_eq!(book.longest_silences_ms(), []);
     }
 
     #[test]

@@ -347,10 +347,14 @@ impl Lease {
         Ok(())
     }
 
-    /// The longest delay of a lease datagram from each node since this agent started.
+    /// The longest delay of a lease datagram from each node since both agents started. `agents` are the peers' incarnations.
     #[must_use]
-    pub fn longest_silences_ms(&self) -> Vec<(NodeId, u64)> {
-        self.shared.lock().peers.longest_silences_ms()
+    pub fn longest_silences_ms(&self, agents: &[(NodeId, u64)]) -> Vec<(NodeId, u64)> {
+        let mut sides = self.shared.lock();
+        for (node, incarnation) in agents {
+            sides.peers.runs_as(*node, *incarnation);
+        }
+        sides.peers.longest_silences_ms()
     }
 
     /// What the coordinator is told of this node's voter.

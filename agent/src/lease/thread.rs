@@ -77,13 +77,23 @@ fn start_by(
     Ok(lease)
 }
 
+/// Shorter delays of this thread are not recorded.
+const NOTABLE_STALL: Duration = Duration::from_millis(50);
+
 fn run(shared: &Arc<Shared>) {
     agent_ports::hardening::run_this_thread_first();
     let mut buffer = [0; LENGTH + 1];
     loop {
         shared.turns.fetch_add(1, Ordering::Relaxed);
         let (wait, guard) = step(shared);
+        let due = clock::read().plus(wait.min(LONGEST_WAIT));
         wait_for(&shared.socket, guard.as_deref(), wait.min(LONGEST_WAIT));
+        let late = clock::read().since_longest(due);
+        if late >= NOTABLE_STALL {
+            let mut sides = shared.lock();
+            let me = sides.me;
+            sides.peers.stalled(me, late);
+        }
         let Ok((length, from)) = shared.socket.recv_from(&mut buffer) else {
             continue;
         };

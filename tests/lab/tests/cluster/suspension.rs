@@ -3,14 +3,19 @@
 use crate::partition::lab_with_network;
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
-use lab::{Node, sql, wait_until};
+use lab::{Backend, Haproxy, Node, sql, wait_until};
 use nix::sys::signal::Signal;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio_postgres::{Client, NoTls};
 
-#[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn connect(node: &Node) -> Result<Client> {
-    let (client, connection) = sql::config(node.pg_address()?).connect(NoTls).await?;
+    connect_to(node.pg_address()?).await
+}
+
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
+async fn connect_to(server: SocketAddr) -> Result<Client> {
+    let (client, connection) = sql::config(server).connect(NoTls).await?;
     tokio::spawn(connection);
     Ok(client)
 }
@@ -44,6 +49,18 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
     let scene = Scene::start(&lab, "outage", |cluster| cluster.timing("default")).await?;
     let (primary, before) = (scene.cluster.node(&scene.first), history(&scene).await?);
     let session = open_transaction(primary).await?;
+    let backend = Backend {
+        name: scene.first.clone(),
+        postgres: primary.pg_address()?,
+        http: primary.http_address(),
+    };
+    let proxy = Haproxy::start(&lab, &[backend]).await?;
+    // HAProxy's keepalive probes begin at different moments of the outage.
+    let mut idle = Vec::new();
+    for _ in 0..5 {
+        idle.push(connect_to(proxy.read_write).await?);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     for name in scene.cluster.names() {
         scene.cluster.isolate_from_peers(&name)?;
     }
@@ -62,6 +79,9 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
         .with_context(|| primary.log_tail(40))?;
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
     ensure!(history(&scene).await? == before, "{}", primary.log_tail(40));
+    for client in idle {
+        client.batch_execute("SELECT 1").await?;
+    }
     let metrics = primary.http("/metrics").await?.body;
     let silence = metrics
         .lines()
