@@ -430,7 +430,7 @@ impl Node {
         .await
     }
 
-    async fn keep(&self, change: impl FnOnce(Marks) -> Marks) -> std::io::Result<()> {
+    pub(super) async fn keep(&self, change: impl FnOnce(Marks) -> Marks) -> std::io::Result<()> {
         let file = self.marks.lock().await;
         let before = self.desk().marked();
         let marks = change(before);
@@ -456,7 +456,7 @@ pub(super) async fn on_disk<T: Send + 'static>(
 }
 
 impl Desk {
-    fn marked(&self) -> Marks {
+    pub(super) fn marked(&self) -> Marks {
         Marks {
             lineage: self.memory.lineage,
             broken: self.memory.broken,

@@ -3,6 +3,7 @@
 //! A file in the agent's state directory says so, from before the old data are renamed until they are put back, or until
 //! the restored ones were promoted. While it is there the data directory is only started with its target.
 
+use super::marks::Marks;
 use super::node::{Node, on_disk};
 use super::perform::{PerformError, note, server_of};
 use agent_core::cluster::{Command, RestoreAct, RestoreTarget};
@@ -28,10 +29,25 @@ pub(super) struct RestoredMark {
     data: RestoredData,
     /// Where the data from before are; `None` if there were none.
     aside: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "AsideCondition::is_sound")]
+    aside_condition: AsideCondition,
     /// What the server may fetch, once the data are ready.
     order: String,
     /// The settings that hold it at its target.
     settings: Vec<(String, String)>,
+}
+
+/// What the agent knew about the data that was set aside, and must know again when it is put back.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct AsideCondition {
+    broken: bool,
+    needs_wal: bool,
+}
+
+impl AsideCondition {
+    fn is_sound(&self) -> bool {
+        *self == AsideCondition::default()
+    }
 }
 
 /// The file.
@@ -218,6 +234,11 @@ async fn try_restore(
             .has_data()
             .then(|| server.instance.place_before_restore()),
     };
+    let marks = node.desk().marked();
+    let current = AsideCondition {
+        broken: marks.broken,
+        needs_wal: marks.rewound,
+    };
     let mut mark = RestoredMark {
         data: RestoredData {
             id: id.clone(),
@@ -226,6 +247,7 @@ async fn try_restore(
             backup: planned.backup.clone(),
         },
         aside,
+        aside_condition: before.as_ref().map_or(current, |mark| mark.aside_condition),
         order: planned.order,
         settings: planned.settings,
     };
@@ -272,6 +294,14 @@ pub(super) async fn put_back(node: Arc<Node>, id: RequestId) -> Result<(), Perfo
         None => instance.remove_restored(),
     })
     .await?;
+    if !mark.aside_condition.is_sound() {
+        node.keep(|marks| Marks {
+            broken: mark.aside_condition.broken,
+            rewound: mark.aside_condition.needs_wal,
+            ..marks
+        })
+        .await?;
+    }
     set_restored(&node, None).await?;
     note(
         &node,
@@ -318,6 +348,10 @@ mod tests {
                 backup: "b".to_owned(),
             },
             aside: Some(PathBuf::from("/data.before")),
+            aside_condition: AsideCondition {
+                broken: false,
+                needs_wal: true,
+            },
             order: "{}".to_owned(),
             settings: vec![("recovery_target_lsn".to_owned(), "0/10".to_owned())],
         };

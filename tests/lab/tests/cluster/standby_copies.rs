@@ -148,3 +148,36 @@ async fn a_standby_that_never_becomes_consistent_is_explained_and_reinitialized(
     cluster.pgctl_ok(&["reinit", &name, "--yes"]).await?;
     scene.end().await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_that_still_needs_wal_starts_after_an_aborted_in_place_restore() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = place(&lab)?;
+    let mut scene = Scene::start(&lab, "putback", |cluster| cluster.repository(&repository)).await?;
+    scene.cluster.pgctl_ok(&["backup", "create"]).await?;
+    let name = scene.others[1].clone();
+    lose_data(&mut scene, &name)?;
+    let cluster = &mut scene.cluster;
+    let node = cluster.node_mut(&name);
+    node.arm_failpoint("standby-restored")?;
+    node.start().await?;
+    node.wait_for_failpoint("standby-restored").await?;
+    // During a pause the agent does not start the server.
+    cluster.pgctl_ok(&["pause"]).await?;
+    cluster.node_mut(&name).start().await?;
+    let restore = [
+        "restore",
+        "--in-place",
+        "--yes",
+        "--to-immediate",
+        "--node",
+        &name,
+    ];
+    wait_until("the node accepts the restore", RECOVERY, || {
+        cluster.pgctl_ok(&restore)
+    })
+    .await?;
+    cluster.pgctl_ok(&["resume"]).await?;
+    cluster.pgctl_ok(&["restore", "--abort", "--yes"]).await?;
+    scene.end().await.map(drop)
+}
