@@ -141,13 +141,6 @@ pub(crate) fn plan_to(
     found: Option<Whereabouts>,
 ) -> Result<Plan, Unplannable> {
     let chosen = choose(backups, inventory, wish, found)?;
-    // An older intact backup and its WAL give the same data without the damage.
-    if chosen.damaged_pages && wish.backup.is_none() && *wish.target != Target::Immediate {
-        let intact: Vec<Catalogue> = backups.iter().filter(|it| !it.damaged_pages).cloned().collect();
-        if let Ok(plan) = plan_to(&intact, inventory, wish, found) {
-            return Ok(plan);
-        }
-    }
     if chain(backups, &chosen.id).is_none() {
         return Err(Unplannable::BrokenChain(chosen.id.clone()));
     }
@@ -430,24 +423,6 @@ mod tests {
         for target in [Target::Time(999), Target::Lsn(Lsn(4 * MIB - 1))] {
             let error = plan(&two(), &inventory, &target, None, None);
             assert!(matches!(error, Err(Unplannable::TooEarly { .. })), "{error:?}");
-        }
-    }
-
-    #[test]
-    fn a_backup_with_damaged_pages_is_the_last_resort() {
-        let mut backups = two();
-        backups[1].damaged_pages = true;
-        let (whole, with_gap) = (
-            made_of(&[(1, 3..=9)], &[]),
-            made_of(&[(1, 3..=4), (1, 7..=9)], &[]),
-        );
-        for (inventory, target, expected) in [
-            (&whole, Target::Latest, "old"),
-            (&whole, Target::Immediate, "new"),
-            (&with_gap, Target::Latest, "new"),
-        ] {
-            let planned = plan(&backups, inventory, &target, None, None).expect("a plan");
-            assert_eq!(planned.backup, expected, "{target:?}");
         }
     }
 

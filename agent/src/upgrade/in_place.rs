@@ -6,8 +6,11 @@ use super::executor::Job;
 use super::primary::new_cluster;
 use super::programs_of;
 use agent_core::cluster::{StepError, Transfer, UpgradeOrder, UpgradePhase};
+use agent_core::pg::{ControlFile, ControlState};
+use agent_core::view::{PgObservation, Server};
 use agent_ports::wall_time::stamp;
 use agent_postgres::{Progress, Successor};
+use std::time::Duration;
 
 /// In the new agent's directory: nothing is left to be done on the new server.
 const DONE: &str = "pg_upgrade.done";
@@ -19,6 +22,19 @@ impl super::Upgrades {
     pub(super) fn has_finished_conversion(&self, upgrade: &agent_core::cluster::Upgrade) -> bool {
         self.file.places(upgrade.to).state_dir.join(DONE).exists()
     }
+}
+
+const REPORT_POLL: Duration = Duration::from_millis(10);
+const REPORTS_WITHIN: Duration = Duration::from_secs(5);
+
+/// Whether a running or stopped standby has WAL beyond the start of `primary`'s last checkpoint record.
+fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
+    let reached = match (&standby.server, standby.control) {
+        (Server::Standby(running), _) => (running.position.timeline, running.position.lsn),
+        (_, Some(control)) => (control.min_recovery_timeline, control.min_recovery),
+        (_, None) => return false,
+    };
+    standby.strayed.is_none() && reached.0 == primary.timeline && reached.1 > primary.checkpoint
 }
 
 impl Job<'_> {
@@ -94,11 +110,39 @@ impl Job<'_> {
         }
     }
 
+    /// Whether a standby has the shutdown checkpoint. One that was in sync can lose its connection during the shutdown.
+    async fn is_replicated(&self) -> bool {
+        let me = self.room.consensus.node_id();
+        let replicated = async {
+            loop {
+                let view = (self.room.reports)();
+                let servers = || {
+                    view.reports
+                        .values()
+                        .filter_map(|(_, it)| Some((it.node, it.pg.as_ref()?)))
+                };
+                let own = servers()
+                    .find(|(node, _)| *node == me)
+                    .and_then(|(_, pg)| pg.control);
+                if let Some(own) = own.filter(|own| own.state == ControlState::ShutDown)
+                    && servers().any(|(node, pg)| node != me && has_checkpoint_of(pg, &own))
+                {
+                    return;
+                }
+                tokio::time::sleep(REPORT_POLL).await;
+            }
+        };
+        tokio::time::timeout(REPORTS_WITHIN, replicated).await.is_ok()
+    }
+
     /// Nobody can write anywhere until this has ended, or is undone.
     pub(super) async fn convert(&self) -> Result<(), String> {
         let successor = self.successor().await?;
         let done = match successor.progress() {
             Progress::Whole => Ok(()),
+            Progress::Empty if successor.transfer == Transfer::Swap && !self.is_replicated().await => {
+                Err("no standby has received the last WAL, so a failed swap could lose commits".to_owned())
+            }
             Progress::Empty => {
                 let converted = self.server.convert(&successor).await;
                 converted.map_err(|error| error.to_string())
