@@ -64,7 +64,7 @@ pub(super) const CHECKS: &[Check] = &[
         sql: "SELECT c.oid::regclass::text || CASE c.relreplident WHEN 'n' THEN ': REPLICA IDENTITY NOTHING' \
                 WHEN 'i' THEN ': its replica identity index was dropped' ELSE ': no primary key' END FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
               WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND n.nspname !~ '^pg_' \
-              AND n.nspname NOT IN ('information_schema', 'pgctl') \
+              AND n.nspname NOT IN ('information_schema', 'pgctl', 'pgctl_upgrade') \
               AND (c.relreplident = 'n' OR c.relreplident = 'd' AND NOT EXISTS \
                 (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND i.indimmediate) \
                 OR c.relreplident = 'i' AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisreplident)) \
