@@ -339,7 +339,7 @@ async fn plan_with(
     let entry = entry.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
     if entry.damaged_pages {
         eprintln!(
-            "warning: backup \"{}\" contains pages with invalid checksums",
+            "warning: backup \"{}\" contains pages with invalid checksums; use --backup to choose another",
             entry.id
         );
     }
