@@ -402,6 +402,9 @@ impl Lease {
 
     /// The server of `epoch` was ended: this agent never renews that epoch again.
     pub fn fenced(&self, epoch: Epoch) {
+        // First, or the end of the lease would close the packet filter briefly. That resets the connection of a standby
+        // that is still receiving the shutdown checkpoint.
+        self.needs_no_lease(epoch);
         let mut guard = self.shared.lock();
         let sides = &mut *guard;
         sides.fenced = sides.fenced.max(epoch);
@@ -410,7 +413,6 @@ impl Lease {
             guarded.disarm(epoch);
         }
         self.shared.publish(sides);
-        self.needs_no_lease(epoch);
     }
 
     /// Stops renewing `epoch` before its server has been ended; what is left of the lease is not used.
