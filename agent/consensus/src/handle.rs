@@ -75,7 +75,7 @@ impl ConsensusHandle {
             && let Some(successor) = super::membership::best_successor(&metrics, self.node.id())
         {
             // The worst that can happen is an election.
-            drop(self.node.raft.trigger().transfer_leader(successor.0).await);
+            drop(self.node.raft().trigger().transfer_leader(successor.0).await);
         }
     }
 
@@ -83,7 +83,7 @@ impl ConsensusHandle {
     pub async fn shutdown(&self) {
         self.node.shutting_down.store(true, Ordering::SeqCst);
         // The core may have ended by itself; its tasks are gone then as well.
-        drop(self.node.raft.shutdown().await);
+        drop(self.node.raft().shutdown().await);
         self.disk.close().await;
     }
 

@@ -206,7 +206,7 @@ async fn remove_from_group(node: &Node, gone: NodeId) -> Result<(), Refusal> {
             });
         };
         tracing::info!(to = %next, "transferring Raft leadership before leaving the group");
-        drop(node.raft.trigger().transfer_leader(next.0).await);
+        drop(node.raft().trigger().transfer_leader(next.0).await);
         return Err(Refusal::NotLeader {
             leader: Some(next),
             detail: "Raft leadership transfer is in progress".to_owned(),
@@ -237,7 +237,8 @@ async fn change(
     let unchanged = Precondition::LastMembershipLogId {
         last_membership_log_id,
     };
-    let change = node.raft.change_membership_if(members, false, [unchanged]);
+    let raft = node.raft();
+    let change = raft.change_membership_if(members, false, [unchanged]);
     match tokio::time::timeout(CHANGE_DEADLINE, change).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(refusal(error)),

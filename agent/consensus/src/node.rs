@@ -13,7 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{Instant, RaftMetrics, ServerState};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
@@ -29,18 +29,25 @@ pub(super) struct Node {
     pub awaits_data: bool,
     /// It follows that one from its beginning.
     pub follows: Option<OtherSite>,
-    pub raft: Raft,
+    pub instance: std::sync::Mutex<Instance>,
     pub view: StateView,
     pub channels: PeerChannels,
     pub disk: Arc<DiskHealth>,
-    /// How long a leader may count on the last answer of a majority.
-    pub lease: Duration,
     /// Held by whoever changes the membership.
     pub membership: Mutex<()>,
     /// What its leader has sent and this agent does not understand.
     pub too_old: OnceLock<TooOld>,
     /// The agent has asked Raft to stop, so its exit is not an error.
     pub shutting_down: AtomicBool,
+}
+
+/// One run of Raft. A change of its timing starts another.
+pub(super) struct Instance {
+    pub raft: Raft,
+    /// How long a leader may count on the last answer of a majority.
+    pub lease: Duration,
+    /// It is being replaced, so its exit is not an error.
+    pub is_restarting: bool,
 }
 
 /// Why a proposal to this node came to nothing, or may have.
@@ -91,9 +98,17 @@ impl Node {
         self.identity.node_id
     }
 
+    pub fn instance(&self) -> MutexGuard<'_, Instance> {
+        self.instance.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn raft(&self) -> Raft {
+        self.instance().raft.clone()
+    }
+
     /// Raft's metrics as they are now. The guard is let go at once: Raft's core waits for it.
     pub fn metrics(&self) -> RaftMetrics<RaftTypes> {
-        self.raft.metrics().borrow_watched().clone()
+        self.raft().metrics().borrow_watched().clone()
     }
 
     pub fn raft_leader(&self) -> Option<NodeId> {
@@ -110,7 +125,7 @@ impl Node {
             && (self.is_the_majority(&metrics)
                 || metrics
                     .last_quorum_acked
-                    .is_some_and(|acked| acked.elapsed() < self.lease))
+                    .is_some_and(|acked| acked.elapsed() < self.instance().lease))
             && metrics
                 .last_applied
                 .is_some_and(|applied| applied.leader_id == metrics.vote.leader_id)
@@ -130,7 +145,12 @@ impl Node {
         if let Some(failure) = self.disk.failure() {
             return Some(failure);
         }
-        self.metrics().running_state.err().map(|fatal| fatal.to_string())
+        let instance = self.instance();
+        let state = instance.raft.metrics().borrow_watched().running_state.clone();
+        state
+            .err()
+            .filter(|_| !instance.is_restarting)
+            .map(|fatal| fatal.to_string())
     }
 
     /// Has `command` committed and applied, if this node leads.
@@ -138,7 +158,14 @@ impl Node {
         if let Some(detail) = self.stopped() {
             return Err(Refusal::Stopped { detail });
         }
-        let write = self.raft.client_write(Proposal(command));
+        if self.instance().is_restarting {
+            return Err(Refusal::NotLeader {
+                leader: None,
+                detail: "Raft is restarting with new timeouts".to_owned(),
+            });
+        }
+        let raft = self.raft();
+        let write = raft.client_write(Proposal(command));
         match tokio::time::timeout(deadline, write).await {
             Err(_) => Err(Refusal::Unknown {
                 detail: format!(

@@ -1,18 +1,32 @@
-//! Derives Raft's timeouts from the replicated lease timing. They are fixed while Raft runs, and affect only
-//! availability, so nodes may differ.
+//! Derives Raft's timeouts from the replicated lease timing. They affect only availability, so nodes may differ.
+//!
+//! openraft fixes them when it starts, so a change restarts Raft within the agent. To its peers that is an ordinary
+//! restart. The new instance takes the log for durable, so it starts only after the old one's writes are. The lease, the
+//! state machine and its watchers are not affected.
 
 use super::config::RaftTiming;
-use super::state_machine::StateView;
-use super::store::LogContent;
-use super::types::Payload;
+use super::membership::best_successor;
+use super::network::Network;
+use super::node::{Instance, Node};
+use super::startup::StartError;
+use super::state_machine::{StateMachine, StateView};
+use super::store::{LogContent, LogStore};
+use super::types::{Payload, Raft};
 use agent_core::cluster::ClusterState;
+use agent_core::ids::NodeId;
 use agent_core::timing::Timing;
+use openraft::ServerState;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// A starting node passes through old settings while it applies its log.
 const SETTLE: Duration = Duration::from_secs(2);
+/// A leader first offers its role to a follower, which has restarted by then.
+const LEADER_SETTLE: Duration = Duration::from_secs(3);
+const TRANSFER: Duration = Duration::from_secs(1);
 
 /// The latest lease timing in the snapshot and the log, or `None` on a node that has received neither.
 pub(super) fn stored_lease(snapshot: &StateView, log: &LogContent) -> Option<Timing> {
@@ -26,16 +40,98 @@ pub(super) fn stored_lease(snapshot: &StateView, log: &LogContent) -> Option<Tim
     known.then_some(state.settings.timing)
 }
 
-/// Logs a warning whenever the lease timing stops matching the `running` Raft timing.
-pub(super) async fn warn_if_outdated(mut state: watch::Receiver<Arc<ClusterState>>, running: RaftTiming) {
-    let matches = |state: &Arc<ClusterState>| RaftTiming::for_lease(&state.settings.timing) == running;
-    while state.wait_for(|state| !matches(state)).await.is_ok() {
-        tokio::time::sleep(SETTLE).await;
-        if !matches(&state.borrow()) {
-            tracing::warn!("the timing profile needs other Raft timeouts; restart this agent to apply them");
-            if state.wait_for(matches).await.is_err() {
-                return;
-            }
+/// What it takes to start Raft on this node.
+pub(super) struct Launcher {
+    pub id: NodeId,
+    pub cluster_name: String,
+    pub network: Network,
+    pub store: LogStore,
+    /// The timing ignores the cluster's settings.
+    pub is_fixed: bool,
+}
+
+/// Keeps the running Raft's timing in line with the cluster's settings.
+pub(super) struct TimingKeeper {
+    launcher: Launcher,
+    running: RaftTiming,
+    machine: oneshot::Receiver<StateMachine>,
+    outdated_since: Option<Instant>,
+}
+
+impl Launcher {
+    pub async fn start(
+        self,
+        timing: RaftTiming,
+        mut machine: StateMachine,
+    ) -> Result<(Instance, TimingKeeper), StartError> {
+        tracing::info!(heartbeat = ?timing.heartbeat, "starting Raft");
+        let own = timing.of_node(self.id);
+        let config = Arc::new(own.raft_config(&self.cluster_name)?);
+        let reclaimed = machine.reclaim();
+        let raft = Raft::new(
+            self.id.0,
+            config,
+            self.network.clone(),
+            self.store.clone(),
+            machine,
+        )
+        .await
+        .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
+        let instance = Instance {
+            raft,
+            lease: own.election_max,
+            is_restarting: false,
+        };
+        let keeper = TimingKeeper {
+            launcher: self,
+            running: timing,
+            machine: reclaimed,
+            outdated_since: None,
+        };
+        Ok((instance, keeper))
+    }
+}
+
+impl TimingKeeper {
+    /// The timing to restart with, once that is due. Call it regularly.
+    pub async fn due(&mut self, node: &Node) -> Option<RaftTiming> {
+        let state = node.view.state();
+        let wanted = RaftTiming::for_lease(&state.settings.timing);
+        if self.launcher.is_fixed || state.cluster_id.is_empty() || wanted == self.running {
+            self.outdated_since = None;
+            return None;
         }
+        let outdated_for = self.outdated_since.get_or_insert_with(Instant::now).elapsed();
+        let metrics = node.metrics();
+        if metrics.state != ServerState::Leader {
+            return (outdated_for > SETTLE).then_some(wanted);
+        }
+        if outdated_for > LEADER_SETTLE + TRANSFER {
+            return Some(wanted);
+        }
+        if let Some(to) = best_successor(&metrics, node.id()).filter(|_| outdated_for > LEADER_SETTLE) {
+            // If this fails, the restart costs an election.
+            drop(tokio::time::timeout(TRANSFER, node.raft().trigger().transfer_leader(to.0)).await);
+        }
+        None
+    }
+
+    /// Replaces the node's Raft instance. After an error, or if this is canceled, the node has none that runs.
+    pub async fn restart(self, node: &Node, timing: RaftTiming) -> Result<TimingKeeper, StartError> {
+        node.instance().is_restarting = true;
+        drop(node.raft().shutdown().await);
+        let machine = self
+            .machine
+            .await
+            .map_err(|_| StartError::Raft("the state machine was lost".to_owned()))?;
+        let flushed = self.launcher.store.flush().await;
+        flushed.map_err(|error| StartError::Raft(error.to_string()))?;
+        let (instance, keeper) = self.launcher.start(timing, machine).await?;
+        let old = std::mem::replace(&mut *node.instance(), instance);
+        drop(old);
+        if node.shutting_down.load(Ordering::SeqCst) {
+            drop(node.raft().shutdown().await);
+        }
+        Ok(keeper)
     }
 }

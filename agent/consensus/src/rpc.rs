@@ -203,7 +203,7 @@ impl RaftRpc {
             leader_commit: request.leader_commit.map(wire::log_id_in).transpose()?,
         };
         use peer::append_reply::Outcome;
-        let outcome = match node.raft.append_entries(rpc).await.map_err(stopped)? {
+        let outcome = match node.raft().append_entries(rpc).await.map_err(stopped)? {
             AppendEntriesResponse::Success => Outcome::Success(peer::Done {}),
             AppendEntriesResponse::PartialSuccess(matching) => Outcome::Partial(peer::PartialSuccess {
                 matching: matching.as_ref().map(wire::log_id_out),
@@ -222,7 +222,11 @@ impl RaftRpc {
     /// As [`RaftRpc::handle_append`].
     pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, Status> {
         let node = self.receive(request.route.as_ref())?;
-        let reply = node.raft.vote(vote_request_in(request)?).await.map_err(stopped)?;
+        let reply = node
+            .raft()
+            .vote(vote_request_in(request)?)
+            .await
+            .map_err(stopped)?;
         Ok(vote_reply_out(&reply))
     }
 
@@ -233,7 +237,7 @@ impl RaftRpc {
     pub async fn handle_pre_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, Status> {
         let node = self.receive(request.route.as_ref())?;
         let reply = node
-            .raft
+            .raft()
             .pre_vote(vote_request_in(request)?)
             .await
             .map_err(stopped)?;
@@ -255,7 +259,7 @@ impl RaftRpc {
             return Err(left_behind(&node, request.route.as_ref(), &vote, error));
         }
         let reply = node
-            .raft
+            .raft()
             .install_full_snapshot(vote, snapshot)
             .await
             .map_err(|fatal| Status::unavailable(format!("Raft has stopped on this node: {fatal}")))?;
@@ -280,7 +284,7 @@ impl RaftRpc {
             request.last_log.map(wire::log_id_in).transpose()?,
         );
         let reply = node
-            .raft
+            .raft()
             .handle_transfer_leader(rpc)
             .await
             .map_err(|fatal| Status::unavailable(format!("Raft has stopped on this node: {fatal}")))?;

@@ -9,13 +9,13 @@ use super::join;
 use super::membership;
 use super::network::Network;
 use super::node::Node;
-use super::raft_timing;
+use super::raft_timing::{self, Launcher};
 use super::rpc::RaftRpc;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{Directory, LogStore, OpenError, SNAPSHOT_FILE, StateDir};
 use super::supervisor::{self, RaftHealth};
 use super::too_old;
-use super::types::{Raft, RaftNode};
+use super::types::RaftNode;
 use super::wire::WireError;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -160,9 +160,6 @@ impl ConsensusRoom {
         let lease = raft_timing::stored_lease(&self.view, &self.store.content());
         let implied = RaftTiming::for_lease(&lease.unwrap_or(self.room.config.settings.timing));
         let timing = self.room.config.timing.unwrap_or(implied);
-        tracing::info!(heartbeat = ?timing.heartbeat, "starting Raft");
-        let timing = timing.of_node(identity.node_id);
-        let raft_config = Arc::new(timing.raft_config(&self.room.config.cluster_name)?);
         // The first write of all is the founding membership, so an empty log says that there is a cluster to be made.
         let to_be_founded =
             identity.founder && self.store.content().is_fresh() && self.view.applied_index() == 0;
@@ -179,9 +176,14 @@ impl ConsensusRoom {
             channels.clone(),
             self.view.clone(),
         );
-        let raft = Raft::new(identity.node_id.0, raft_config, network, self.store, self.machine)
-            .await
-            .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
+        let launcher = Launcher {
+            id: identity.node_id,
+            cluster_name: self.room.config.cluster_name.clone(),
+            network,
+            store: self.store,
+            is_fixed: self.room.config.timing.is_some(),
+        };
+        let (instance, timing) = launcher.start(timing, self.machine).await?;
         let node = Arc::new(Node {
             identity: Arc::clone(&identity),
             cluster_name: self.room.config.cluster_name.clone(),
@@ -189,11 +191,10 @@ impl ConsensusRoom {
             refuses_clients: self.room.config.refuses_clients,
             awaits_data: self.room.config.awaits_data,
             follows: self.room.config.follows.clone(),
-            raft,
+            instance: instance.into(),
             view: self.view,
             channels,
             disk,
-            lease: timing.election_max,
             membership: Mutex::new(()),
             too_old: OnceLock::new(),
             shutting_down: AtomicBool::new(false),
@@ -203,9 +204,8 @@ impl ConsensusRoom {
             initialize(&node, &identity).await?;
         }
         let (health, watch) = watch::channel(RaftHealth::Running);
-        tokio::spawn(raft_timing::warn_if_outdated(node.view.watch(), implied));
         tokio::spawn(membership::keep_in_step(Arc::clone(&node)));
-        tokio::spawn(supervisor::supervise(Arc::clone(&node), health));
+        tokio::spawn(supervisor::supervise(Arc::clone(&node), timing, health));
         Ok(ConsensusHandle::new(node, jobs, watch))
     }
 }
@@ -227,14 +227,14 @@ async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> 
     let failed = |error: String| StartError::Raft(error);
     // Another founding member may have called an election and been heard here meanwhile; then nothing is left to do.
     if node
-        .raft
+        .raft()
         .is_initialized()
         .await
         .map_err(|fatal| failed(fatal.to_string()))?
     {
         return Ok(());
     }
-    node.raft
+    node.raft()
         .initialize(founders)
         .await
         .map_err(|error| failed(error.to_string()))

@@ -12,7 +12,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 /// The replicated state of one node.
 pub struct StateMachine {
@@ -22,6 +22,24 @@ pub struct StateMachine {
     snapshots: Snapshots,
     published: watch::Sender<Arc<ClusterState>>,
     applied_index: Arc<AtomicU64>,
+    /// Receives the machine when Raft drops it.
+    heir: Option<oneshot::Sender<StateMachine>>,
+}
+
+impl Drop for StateMachine {
+    fn drop(&mut self) {
+        if let Some(heir) = self.heir.take() {
+            drop(heir.send(StateMachine {
+                state: Arc::clone(&self.state),
+                applied: self.applied,
+                membership: self.membership.clone(),
+                snapshots: self.snapshots.clone(),
+                published: self.published.clone(),
+                applied_index: Arc::clone(&self.applied_index),
+                heir: None,
+            }));
+        }
+    }
 }
 
 /// The newest snapshot, in memory and on disk.
@@ -90,8 +108,16 @@ impl StateMachine {
             },
             published,
             applied_index,
+            heir: None,
         };
         Ok((machine, view))
+    }
+
+    /// Yields this machine once Raft has stopped applying entries to it.
+    pub(super) fn reclaim(&mut self) -> oneshot::Receiver<StateMachine> {
+        let (heir, machine) = oneshot::channel();
+        self.heir = Some(heir);
+        machine
     }
 
     fn publish(&self) {

@@ -6,6 +6,7 @@
 
 use super::membership::best_successor;
 use super::node::Node;
+use super::raft_timing::TimingKeeper;
 use agent_core::units::Span;
 use futures::FutureExt;
 use openraft::ServerState;
@@ -31,6 +32,8 @@ pub enum RaftHealth {
 const ROUND: Duration = Duration::from_millis(500);
 /// A core that does not answer for longer is called silent.
 const SILENT: Duration = Duration::from_secs(2);
+/// How long a restart with other timeouts may take.
+const RESTART: Duration = Duration::from_secs(10);
 /// A leader whose disk takes longer for one write gives the leadership away.
 const SLOW_DISK: Duration = Duration::from_secs(1);
 /// The other node gets this long before the leadership is offered again.
@@ -41,7 +44,7 @@ const ELECTION: Duration = Duration::from_millis(1_500);
 const BETWEEN_MOVES: Duration = Duration::from_secs(60);
 
 /// Runs until Raft has stopped, which is the last thing it reports.
-pub(super) async fn supervise(node: Arc<Node>, health: watch::Sender<RaftHealth>) {
+pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingKeeper, health: watch::Sender<RaftHealth>) {
     let mut offered: Option<Instant> = None;
     let mut answered = Instant::now();
     let mut left_primary: Option<Instant> = None;
@@ -55,7 +58,7 @@ pub(super) async fn supervise(node: Arc<Node>, health: watch::Sender<RaftHealth>
             stopped(&node, &health, "the Raft task exited unexpectedly".to_owned());
             return;
         }
-        match tokio::time::timeout(SILENT, node.raft.with_raft_state(|_| ())).await {
+        match tokio::time::timeout(SILENT, node.raft().with_raft_state(|_| ())).await {
             Ok(Ok(())) => {
                 answered = Instant::now();
                 if health.send_replace(RaftHealth::Running) != RaftHealth::Running {
@@ -80,6 +83,20 @@ pub(super) async fn supervise(node: Arc<Node>, health: watch::Sender<RaftHealth>
             }
         }
         let slow = node.disk.pending().max(node.disk.take_slowest());
+        let is_responsive = slow < SLOW_DISK && *health.borrow() == RaftHealth::Running;
+        if is_responsive && let Some(wanted) = timing.due(&node).await {
+            timing = match tokio::time::timeout(RESTART, timing.restart(&node, wanted)).await {
+                Ok(Ok(timing)) => timing,
+                Ok(Err(error)) => return stopped(&node, &health, error.to_string()),
+                Err(_) => {
+                    return stopped(
+                        &node,
+                        &health,
+                        format!("Raft did not restart within {}", Span(RESTART)),
+                    );
+                }
+            };
+        }
         let offered_lately = offered.is_some_and(|at| at.elapsed() < BETWEEN_TRANSFERS);
         if slow > SLOW_DISK && !offered_lately && give_leadership_away(&node, slow).await {
             offered = Some(Instant::now());
@@ -108,14 +125,14 @@ async fn leave_the_primary(node: &Node) -> bool {
         return false;
     };
     tracing::info!(to = %successor, "transferring Raft leadership away from the primary");
-    tokio::time::timeout(SILENT, node.raft.trigger().transfer_leader(successor.0))
+    tokio::time::timeout(SILENT, node.raft().trigger().transfer_leader(successor.0))
         .await
         .is_ok()
 }
 
 /// A core that panicked leaves its last metrics behind, which may still say that it leads.
 fn metrics_are_closed(node: &Node) -> bool {
-    let mut metrics = node.raft.metrics();
+    let mut metrics = node.raft().metrics();
     drop(metrics.borrow_and_update());
     matches!(metrics.changed().now_or_never(), Some(Err(_)))
 }
@@ -139,7 +156,7 @@ async fn give_leadership_away(node: &Node, slow: Duration) -> bool {
     tracing::warn!(slow = %Span(slow), to = %successor, "transferring Raft leadership because the disk is slow");
     // The core may be waiting for that very disk: then there is nothing that it could hand over now.
     matches!(
-        tokio::time::timeout(SILENT, node.raft.trigger().transfer_leader(successor.0)).await,
+        tokio::time::timeout(SILENT, node.raft().trigger().transfer_leader(successor.0)).await,
         Ok(Ok(()))
     )
 }

@@ -5,6 +5,7 @@ use agent_consensus::{ConsensusHandle, RaftHealth};
 use agent_core::cluster::{Applied, Command, Settings};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::time::WallTime;
+use agent_core::timing::TimingProfile;
 use agent_ports::{Consensus, ProposeError};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -322,4 +323,53 @@ async fn a_planned_end_hands_the_leadership_over() {
     for agent in agents {
         agent.kill().await;
     }
+}
+
+async fn change_timing_under_writes<const N: usize>() {
+    let mut homes = homes::<N>();
+    let members = listed(&homes);
+    let start = |home: &mut Home| {
+        let mut config = home.config(&members);
+        config.timing = None;
+        home.start_with(config)
+    };
+    let agents: Vec<Agent> = homes.iter_mut().map(start).collect();
+    let handles = started(&agents).await;
+    founded(&handles[0]).await;
+    let change = Command::ChangeSettings {
+        request: RequestId("wan".to_owned()),
+        settings: Box::new(Settings {
+            timing: TimingProfile::Wan.timing(),
+            ..handles[0].state().settings.clone()
+        }),
+        at: WallTime(0),
+        by: String::new(),
+    };
+    handles[0]
+        .propose(change, Duration::from_secs(20))
+        .await
+        .expect("committed");
+    // Longer than every node waits before it restarts Raft.
+    let mut written = Vec::new();
+    for (number, handle) in (0..70).zip(handles.iter().cycle()) {
+        let text = format!("note {number}");
+        propose_note(handle, &text).await;
+        written.push(text);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for handle in &handles {
+        sees_note(handle, "note 69").await;
+        let mut seen = notes(handle);
+        seen.dedup();
+        assert_eq!(seen, written);
+        assert!(!matches!(*handle.health().borrow(), RaftHealth::Stopped { .. }));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_the_timing_loses_no_entry() {
+    tokio::join!(
+        change_timing_under_writes::<1>(),
+        change_timing_under_writes::<3>()
+    );
 }

@@ -116,6 +116,14 @@ impl LogStore {
         lock(&self.content).clone()
     }
 
+    /// Waits until everything that [`LogStore::content`] shows is durable.
+    ///
+    /// # Errors
+    /// A write has failed, or the store is closed.
+    pub async fn flush(&self) -> io::Result<()> {
+        self.write(Vec::new()).await
+    }
+
     async fn write(&self, records: Vec<proto::peer::Record>) -> io::Result<()> {
         self.jobs.perform(|done| Task::Write { records, done }).await
     }

@@ -56,8 +56,7 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     SettingKey {
         name: "timing",
         allowed: "lan-fastest, lan-fast, default or wan",
-        doc: "Lease timing profile. The five `timing.` settings set its parameters individually. \
-              After a change to or from `wan`, Raft's timeouts follow when each agent restarts.",
+        doc: "Lease timing profile. The five `timing.` settings set its parameters individually.",
         get: |settings| {
             let profile = TimingProfile::ALL
                 .into_iter()

@@ -136,26 +136,28 @@ fn bound(settings: &serde_json::Value) -> Result<u64> {
 async fn raft_takes_its_timeouts_from_the_cluster_settings() -> Result<()> {
     let lab = Lab::new()?;
     let mut scene = Scene::start(&lab, "raft", |cluster| cluster.timing("default")).await?;
-    scene.cluster.pgctl_ok(&["config", "set", "timing=wan"]).await?;
-    let node = scene.cluster.node_mut(&scene.others[0]);
-    let log = node.log_path();
-    wait_until("the agent asks for a restart", DEADLINE, || async {
-        ensure!(std::fs::read_to_string(&log)?.contains("restart this agent to apply"));
-        Ok(())
-    })
-    .await?;
-    node.power_off()?;
-    node.start().await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    let log = std::fs::read_to_string(&log)?;
-    let starts: Vec<&str> = log
-        .lines()
-        .filter(|line| line.contains("starting Raft"))
-        .collect();
-    ensure!(
-        matches!(starts[..], [first, second] if first.contains("200ms") && second.contains("500ms")),
-        "{starts:?}"
-    );
+    let mut expected = vec!["200ms"];
+    for (profile, heartbeat) in [("timing=wan", "500ms"), ("timing=default", "200ms")] {
+        scene.cluster.pgctl_ok(&["config", "set", profile]).await?;
+        expected.push(heartbeat);
+        for node in scene.cluster.data_nodes() {
+            wait_until("Raft has restarted", DEADLINE, || async {
+                let log = std::fs::read_to_string(node.log_path())?;
+                let starts: Vec<&str> = log
+                    .lines()
+                    .filter(|line| line.contains("starting Raft"))
+                    .collect();
+                let matches = starts.iter().zip(&expected).all(|(line, it)| line.contains(it));
+                ensure!(matches && starts.len() == expected.len(), "{starts:?}");
+                Ok(())
+            })
+            .await?;
+        }
+        assert_eq!(scene.cluster.wait_all_in_sync(RECOVERY).await?, scene.first);
+    }
+    scene.cluster.node_mut(&scene.first).power_off()?;
+    scene.cluster.wait_for_primary(RECOVERY).await?;
+    scene.cluster.node_mut(&scene.first).start().await?;
     scene.end().await?;
     Ok(())
 }
