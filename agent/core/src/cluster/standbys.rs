@@ -81,6 +81,24 @@ impl ClusterState {
         self.may_be_waited_for(node) && self.delay_ms(node) == 0
     }
 
+    /// The synchronous set under `settings` once every standby streams, and how many of it a commit waits for.
+    fn expected_set(&self, primary: NodeId, settings: &Settings) -> (BTreeSet<NodeId>, u32) {
+        let mut proposed = self.clone();
+        proposed.settings = settings.clone();
+        let standbys = self.data_members().map(|(node, _)| node).filter(|node| {
+            let is_direct = settings.sync_mode == SyncMode::Strict
+                || self.streams_from(*node).is_none_or(|it| it == primary);
+            let is_excluded = self.maintenance.contains(node) || self.fenced.contains_key(node);
+            *node != primary && is_direct && !is_excluded && self.may_be_waited_for(*node)
+        });
+        let mut members = standbys.collect();
+        proposed.prefer_standbys(primary, &mut members);
+        let k = proposed
+            .standbys_wanted()
+            .min(u32::try_from(members.len()).unwrap_or(u32::MAX));
+        (members, k)
+    }
+
     /// In one sentence, which losses the cluster survives by itself: now, or as it would be with other `settings`.
     #[must_use]
     pub fn survives(&self, settings: &Settings) -> String {
@@ -96,17 +114,17 @@ impl ClusterState {
             );
         }
         let changed = settings.sync_mode != self.settings.sync_mode
-            || settings.sync_standbys != self.settings.sync_standbys;
-        let in_set = u32::try_from(rule.members.len()).unwrap_or(u32::MAX);
-        let k = match changed {
-            true => self.standbys_wanted_by(settings).min(in_set),
-            false => rule.k,
+            || settings.sync_standbys != self.settings.sync_standbys
+            || settings.sync_site != self.settings.sync_site;
+        let (members, k) = match changed {
+            true => self.expected_set(rule.primary, settings),
+            false => (rule.members.clone(), rule.k),
         };
         // Failover needs a majority of all agents, witnesses included.
         let agents = self.members.len();
         let voters_to_spare = agents.saturating_sub(1) / 2;
         // Commits may have been confirmed by exactly those standbys that cannot be promoted.
-        let ineligible = rule.members.iter().filter(|node| !self.may_take_over(**node));
+        let ineligible = members.iter().filter(|node| !self.may_take_over(**node));
         let eligible_copies = (k as usize).saturating_sub(ineligible.count());
         let mut at_once = eligible_copies.min(voters_to_spare);
         if eligible_copies == 0 {
@@ -205,6 +223,24 @@ mod tests {
         assert_eq!(state.standbys_wanted(), 2);
         state.members.get_mut(&NodeId(5)).expect("a member").nofailover = true;
         assert_eq!(state.standbys_wanted(), 1);
+    }
+
+    #[test]
+    fn proposed_settings_are_judged_by_the_set_that_they_lead_to() {
+        let mut state = cluster(3, 0, 0);
+        let mut proposed = state.settings.clone();
+        state.settings.sync_mode = SyncMode::Async;
+        state.sync[0].members.clear();
+        assert!(state.survives(&proposed).contains("any one node"));
+
+        let mut state = cluster(3, 0, 1);
+        state.level = crate::cluster::FEATURE_LEVEL;
+        for (member, site) in state.members.values_mut().zip(["east", "east", "west"]) {
+            member.tags.insert("site".to_owned(), site.to_owned());
+            member.nofailover = site == "west";
+        }
+        proposed.sync_site = SyncSite::Other;
+        assert!(state.survives(&proposed).contains("no eligible standby"));
     }
 
     #[test]

@@ -159,7 +159,14 @@ impl Cluster<'_> {
                 return Err("no standby can be promoted");
             }
             let is_proven = match rule {
-                Some(rule) => rule.members.iter().filter(|node| !remains(node)).count() < rule.k as usize,
+                Some(rule) => {
+                    // Commits may have been confirmed by exactly those standbys that cannot be promoted.
+                    let useless = rule
+                        .members
+                        .iter()
+                        .filter(|node| !remains(node) || !state.may_take_over(**node));
+                    useless.count() < rule.k as usize
+                }
                 None => state.settings.sync_mode == SyncMode::Async,
             };
             if !is_proven {
@@ -168,7 +175,10 @@ impl Cluster<'_> {
         }
         let confirming = standbys
             .iter()
-            .filter(|node| state.may_be_waited_for(**node))
+            .filter(|node| match fails_over {
+                true => state.confirms_after_promotion(**node),
+                false => state.may_be_waited_for(**node),
+            })
             .count();
         let is_short = confirming < state.standbys_wanted() as usize + usize::from(fails_over);
         match (state.settings.sync_mode, fails_over, is_short) {
