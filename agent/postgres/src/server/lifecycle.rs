@@ -70,7 +70,7 @@ impl Instance {
                 .await
         };
         prepare().await?;
-        if self.stage_slots_for_new_data(conf).await {
+        if self.stage_missing_slots(conf).await {
             prepare().await?;
         }
         let pid = self.spawn_server(conf)?;

@@ -201,3 +201,30 @@ async fn a_promotion_names_the_slots_that_it_loses() -> Result<()> {
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_starts_anyway_takes_missing_slots_along() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "along")
+        .timing("default")
+        .parameter("wal_level", "logical")
+        .build()?;
+    let (_, primary) = with_goods(&mut cluster).await?;
+    cluster.node_mut("n2").power_off()?;
+    sql::query(
+        primary,
+        "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
+    )
+    .await?;
+    cluster.node_mut("n2").start().await?;
+    let (standby, slots) = (
+        cluster.node("n2").pg_address()?,
+        "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'",
+    );
+    let at_first = wait_until("the standby accepts connections", RECOVERY, || {
+        sql::value(standby, slots)
+    })
+    .await?;
+    assert_eq!(at_first, "1");
+    Ok(())
+}

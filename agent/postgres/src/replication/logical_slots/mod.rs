@@ -7,7 +7,7 @@
 //! From version 17 on PostgreSQL keeps copies by itself, of slots with `failover` where `sync_replication_slots` is on; but it forgets those
 //! that nobody has read from since, and a former primary's own slots are in its way.
 
-mod first_start;
+mod at_start;
 mod plan;
 mod state_file;
 mod wal_gap;

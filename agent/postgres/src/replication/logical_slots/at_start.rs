@@ -1,5 +1,5 @@
-//! Copies the logical slots before the first start of a data directory that was rewound, restored or copied. Otherwise
-//! the standby could be promoted without them before it has restarted for them.
+//! Copies missing logical slots whenever a standby starts anyway, such as after a rewind. Otherwise it could be promoted
+//! without them before it has restarted for them.
 
 use super::{Terms, plan, state_file};
 use crate::{Instance, PgError, ServerConf};
@@ -13,14 +13,9 @@ const WITHIN: Duration = Duration::from_secs(3);
 
 impl Instance {
     /// Returns whether there are copies to place. The configuration must have been written.
-    pub(crate) async fn stage_slots_for_new_data(&self, conf: &ServerConf) -> bool {
-        let data_dir = self.data_dir();
-        let is_new = || data_dir.join("backup_label").exists() && !state_file::any_logical(data_dir);
-        let Some(upstream) = conf
-            .upstream
-            .as_ref()
-            .filter(|upstream| !upstream.outside && is_new())
-        else {
+    pub(crate) async fn stage_missing_slots(&self, conf: &ServerConf) -> bool {
+        let is_staged = !self.copies().lock().staged.is_empty();
+        let Some(upstream) = conf.upstream.as_ref().filter(|it| !it.outside && !is_staged) else {
             return false;
         };
         if let Ok(Err(error)) = tokio::time::timeout(WITHIN, self.stage_all(upstream)).await {
@@ -32,7 +27,9 @@ impl Instance {
     async fn stage_all(&self, upstream: &Upstream) -> Result<(), PgError> {
         let source = self.open_source(upstream).await?;
         let theirs = self.logical_slots(&source).await?;
-        let missing = plan(&[], &theirs, false, &BTreeSet::new()).missing;
+        let own = state_file::slot_names(self.data_dir()).unwrap_or_default();
+        let mut missing = plan(&[], &theirs, false, &BTreeSet::new()).missing;
+        missing.retain(|slot| !own.contains(&slot.name));
         if missing.is_empty() {
             return Ok(());
         }
@@ -45,8 +42,14 @@ impl Instance {
         // Recovery passes through all WAL from the checkpoint on.
         let redo = self.existing_control()?.file.redo;
         let here = self.oldest_wal()?.map_or(redo, |oldest| oldest.min(redo));
-        self.stage_files(&source, missing, terms.by_server, terms.most, Some(here))
-            .await
+        self.stage_files(
+            &source,
+            missing,
+            terms.by_server,
+            terms.most.saturating_sub(own.len()),
+            Some(here),
+        )
+        .await
     }
 
     /// `None` unless the stopped server is known to accept logical slots.
