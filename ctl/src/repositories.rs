@@ -185,6 +185,9 @@ impl Which {
         // After a major upgrade, the name has an incarnation for each version. This node's own is meant.
         let own = self.postgres()?.system_id().map(|id| id.to_string());
         let own = own.filter(|id| lines.iter().any(|line| line.incarnation() == id));
+        if let (None, Some(own)) = (&self.incarnation, &own) {
+            warn_about_newer(own, &lines);
+        }
         let line = match (self.incarnation.as_ref().or(own.as_ref()), lines.as_slice()) {
             (Some(id), lines) => lines.iter().find(|line| line.incarnation() == id).cloned(),
             (None, [only]) => Some(only.clone()),
@@ -212,6 +215,22 @@ impl Which {
             line,
             config,
         })
+    }
+}
+
+/// Between the cutover and the finish of an upgrade, the node's own data directory is still the old version's.
+fn warn_about_newer(own: &str, lines: &[Line]) {
+    // A system identifier begins with the time of its creation.
+    let age = |id: &str| id.parse::<u64>().ok();
+    for newer in lines
+        .iter()
+        .map(Line::incarnation)
+        .filter(|id| age(id) > age(own))
+    {
+        eprintln!(
+            "pgctl: using this node's incarnation {own}; after the cutover of a major upgrade, the latest data is in \
+             --incarnation {newer}"
+        );
     }
 }
 

@@ -8,7 +8,7 @@ use super::schema::{self, Database};
 use agent_core::cluster::StepError;
 use agent_core::cluster::UpgradeOrder;
 use agent_core::pg::Lsn;
-use agent_postgres::{Progress, Successor};
+use agent_postgres::{PgError, Progress, Successor};
 
 impl Job<'_> {
     /// The new cluster's agent on this node has the data, or gets them now.
@@ -36,23 +36,34 @@ impl Job<'_> {
         }
     }
 
-    async fn make_a_copy(&self, successor: &Successor) -> Result<(), String> {
-        let told = |error: agent_postgres::PgError| error.to_string();
+    async fn make_a_copy(&self, successor: &Successor) -> Result<(), StepError> {
+        let told = |error: PgError| error.to_string();
         // This is checked again after the copy, which a retry should not repeat in vain.
         let old = self.old()?;
         for database in &self.databases(&old).await? {
             schema::require_replica_identities(&old.open(&database.name).await?, self.upgrade.to).await?;
         }
         self.server.begin_successor(successor).await.map_err(told)?;
-        self.server.check_successor(successor).await.map_err(told)?;
+        let checked = self.server.check_successor(successor).await;
+        checked.map_err(StepError::needs_operator)?;
         self.note("copying the data files", false, None).await;
         self.server.copy_for(successor).await.map_err(told)?;
         let databases = self.databases(&old).await?;
         let end = self.begin_replication(&old, &databases).await?;
         self.note("converting the copy with pg_upgrade", false, None)
             .await;
-        self.server.bring_copy_to(successor, end).await.map_err(told)?;
-        self.server.convert_copy(successor).await.map_err(told)
+        // A retry takes another base backup of production, while the schema stays frozen.
+        let classify = |error| match error {
+            PgError::StartFailed { .. } | PgError::Program { .. } => {
+                StepError::fatal(format!("{error}; run `pgctl upgrade abort` and start again"))
+            }
+            error => StepError::retry(error),
+        };
+        self.server
+            .bring_copy_to(successor, end)
+            .await
+            .map_err(classify)?;
+        self.server.convert_copy(successor).await.map_err(classify)
     }
 
     /// From here on the schema is guarded, and every change of a row is kept for the new cluster. What was committed before is in the copy.

@@ -22,7 +22,8 @@ pub(super) struct Check {
 }
 
 /// Those that matter where nothing is replicated. The rest is asked of `pg_upgrade --check` once there is a directory for it.
-const FOR_PG_UPGRADE: [&str; 5] = [
+const FOR_PG_UPGRADE: [&str; 6] = [
+    "subscriptions",
     "prepared-transactions",
     "unlogged-tables",
     "other-slots",
@@ -226,7 +227,7 @@ pub(super) const CHECKS: &[Check] = &[
         verdict: Verdict::Warn,
         sql: "SELECT slot_name || ' (' || plugin || ') of ' || database || CASE WHEN active THEN '' ELSE ', inactive' END \
               FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name NOT LIKE 'upgrade_%'",
-        next: "Consumers continue with a slot of the same name, at the position that `pgctl upgrade status` shows. A cutover cannot start until every consumer has caught up, so drop unused slots. With --pg-upgrade, recreate the slots.",
+        next: "Consumers continue with a slot of the same name, at the position that `pgctl upgrade status` shows. A cutover cannot start until every consumer has caught up, so drop unused slots. With --pg-upgrade from version 16 or earlier, recreate the slots.",
     },
     Check {
         id: ALL_TABLES,
@@ -245,7 +246,7 @@ pub(super) const CHECKS: &[Check] = &[
         verdict: Verdict::Warn,
         sql: "SELECT subname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
               WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade'",
-        next: "Subscriptions are not copied, and the cutover asks you to accept that. Disable them before it, and recreate them on the new cluster afterward.",
+        next: "Subscriptions are not copied, and the cutover asks you to accept that. Disable them before it, and recreate them on the new cluster afterward. With --pg-upgrade from version 17 or later, they are kept.",
     },
     Check {
         id: "event-triggers",

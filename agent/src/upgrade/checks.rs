@@ -232,6 +232,17 @@ fn agents(state: &ClusterState) -> Found {
     )
 }
 
+pub(super) fn free_places(places: &super::node_file::Places) -> Found {
+    let next = "Move these files away, on every node. An aborted upgrade would delete them.";
+    told(
+        "data-directory",
+        "the new data directory is unused",
+        Verdict::Block,
+        places.foreign_files(),
+        next,
+    )
+}
+
 /// Only one agent can hold a node's watchdog device.
 fn watchdog(state: &ClusterState, view: &ClusterView) -> Found {
     let nodes = view.reports.values().filter_map(|(_, report)| {

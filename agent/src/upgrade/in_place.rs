@@ -3,6 +3,7 @@
 //! The new cluster's agents run from the beginning, without a database. It is brought to this node's one when it is whole.
 
 use super::executor::Job;
+use super::gate::Difference;
 use super::primary::new_cluster;
 use super::programs_of;
 use agent_core::cluster::{StepError, Transfer, UpgradeOrder, UpgradePhase};
@@ -40,6 +41,15 @@ fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
 impl Job<'_> {
     pub(super) async fn successor(&self) -> Result<Successor, String> {
         let places = self.room.file.places(self.upgrade.to);
+        // Until then, the files of an aborted upgrade may still be being removed.
+        let claimed = async {
+            while places.owner().as_ref() != Some(&self.upgrade.id.0) {
+                tokio::time::sleep(REPORT_POLL).await;
+            }
+        };
+        tokio::time::timeout(REPORTS_WITHIN, claimed).await.map_err(
+            |_| "the new cluster's agent has not started on the primary's node; see the agent log",
+        )?;
         Ok(Successor {
             major: self.upgrade.to,
             programs: programs_of(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?,
@@ -78,7 +88,9 @@ impl Job<'_> {
             self.has_no_rollout()?;
             let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
             let (_, obstacles) = self.decide_on_forwarding().await?;
-            super::gate::require_accepted(self.upgrade, &self.weigh(obstacles).0)?;
+            let mut differences = self.weigh(obstacles).0;
+            differences.extend(self.subscriptions_that_stop().await?);
+            super::gate::require_accepted(self.upgrade, &differences)?;
             let own = cluster
                 .members
                 .iter()
@@ -108,6 +120,26 @@ impl Job<'_> {
                 Ok(())
             }
         }
+    }
+
+    /// `pg_upgrade` keeps the state of subscriptions only from PostgreSQL 17 on.
+    async fn subscriptions_that_stop(&self) -> Result<Vec<Difference>, String> {
+        let sql = "SELECT format('subscription:%s:%s', datname, subname) FROM pg_catalog.pg_subscription \
+                   JOIN pg_catalog.pg_database d ON d.oid = subdbid \
+                   WHERE current_setting('server_version_num')::int < 170000";
+        let rows = self
+            .own_session()
+            .await?
+            .rows(sql)
+            .await
+            .map_err(|error| error.message)?;
+        let detail = "is disabled by pg_upgrade, and loses its position and its list of tables";
+        Ok(rows
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|name| Difference::new(name, detail))
+            .collect())
     }
 
     /// Whether a standby has the shutdown checkpoint. One that was in sync can lose its connection during the shutdown.

@@ -28,7 +28,7 @@ const END: Duration = Duration::from_secs(15);
 /// The new agent's configuration, in its state directory.
 pub(super) const FILE: &str = "node.toml";
 /// Whose data and state lie there. Only what an upgrade has made is ever removed.
-const MARK: &str = "upgrade.id";
+pub(super) const MARK: &str = "upgrade.id";
 /// What systemd tells this agent alone.
 const OF_THIS_AGENT: [&str; 4] = [
     "NOTIFY_SOCKET",
@@ -164,7 +164,21 @@ impl Upgrades {
                     .map(|_| find_programs(bin_dir, wanted.to));
                 let programs = programs.transpose().map_err(|error| error.to_string())?;
                 let text = room.for_new_side(&state, &wanted, programs.as_deref())?;
-                let folder = room.places(wanted.to).state_dir;
+                let places = room.places(wanted.to);
+                // After the cutover, a missing mark means that the state directory was replaced.
+                let is_new = matches!(
+                    wanted.phase,
+                    UpgradePhase::Building
+                        | UpgradePhase::Ready
+                        | UpgradePhase::Copying
+                        | UpgradePhase::Following
+                );
+                if is_new && let Some(path) = places.foreign_files().first() {
+                    return Err(format!(
+                        "\"{path}\" exists, but does not belong to this upgrade; move it away"
+                    ));
+                }
+                let folder = places.state_dir;
                 write(&folder, &wanted.id.0, &text)
                     .and_then(|()| room.write_beside(&state, &wanted))
                     .map_err(|error| format!("{}: {error}", folder.display()))?;

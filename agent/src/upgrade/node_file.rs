@@ -61,6 +61,28 @@ pub(super) struct Places {
     pub data_dir: Option<PathBuf>,
 }
 
+impl Places {
+    /// The ID of the upgrade that has taken these places, and may delete what is in them.
+    pub fn owner(&self) -> Option<String> {
+        std::fs::read_to_string(self.state_dir.join(super::new_side::MARK)).ok()
+    }
+
+    /// What the new cluster would adopt and an abort would delete, although no upgrade has created it.
+    pub fn foreign_files(&self) -> Vec<String> {
+        let Some(data_dir) = self.data_dir.as_ref().filter(|_| self.owner().is_none()) else {
+            return Vec::new();
+        };
+        let list = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
+        let prefix = format!("{}.", data_dir.file_name().unwrap_or_default().to_string_lossy());
+        let siblings = list(data_dir.parent().unwrap_or(data_dir))
+            .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
+            .map(|entry| entry.path());
+        let is_used = list(data_dir).any(|entry| entry.file_name() != "lost+found");
+        let found = is_used.then(|| data_dir.clone()).into_iter().chain(siblings);
+        found.map(|path| path.display().to_string()).collect()
+    }
+}
+
 impl NodeFile {
     pub(super) fn places(&self, to: u32) -> Places {
         let postgres = self.config.postgres.as_ref();

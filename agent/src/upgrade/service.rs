@@ -122,6 +122,7 @@ impl UpgradeService {
                 "Use `pgctl list` to find a node with a running server.",
             )
         })?;
+        reply.checks.push(checks::free_places(&self.room.file.places(to)));
         if rehearse {
             let bin_dir = Some(bin_dir).filter(|dir| !dir.is_empty());
             let least = reply.parameters.clone().into_iter().collect();

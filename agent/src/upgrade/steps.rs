@@ -128,7 +128,18 @@ impl Job<'_> {
                     self.reach_finished(Vec::new()).await?;
                 }
             }
-            UpgradeStep::HandOver if self.bring().await? => return Ok(Then::Done),
+            UpgradeStep::HandOver if self.bring().await? => {
+                // A finish without a backup takes effect at once, without `reach_finished`.
+                if self.upgrade.phase == UpgradePhase::Finished
+                    && let Err(why) = self.record_succession().await
+                {
+                    tracing::warn!(
+                        why,
+                        "scheduled retention may not expire the old version's backups"
+                    );
+                }
+                return Ok(Then::Done);
+            }
             UpgradeStep::HandOver => return Ok(Then::RepeatAfter(Duration::from_millis(200))),
         }
         Ok(match step {

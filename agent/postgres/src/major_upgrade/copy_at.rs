@@ -65,7 +65,11 @@ impl Instance {
             slot(),
             pg_quote::setting(&upstream),
         );
-        durable_file::replace(&copy.join("postgresql.auto.conf"), settings, 0o600)?;
+        // Recovery needs the limits that ALTER SYSTEM has raised.
+        let auto = copy.join("postgresql.auto.conf");
+        let mut text = os_account::read(&auto).map_err(PgError::file("read", &auto))?;
+        text.extend(format!("\n{settings}").bytes());
+        durable_file::replace(&auto, text, 0o600)?;
         durable_file::replace(&copy.join("standby.signal"), "", 0o600)?;
         let log = copy.join("copy.log");
         let control = |action: &str| Program::new("pg_ctl").arg(action).arg("--pgdata").arg(&copy);

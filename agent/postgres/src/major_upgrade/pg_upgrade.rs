@@ -31,6 +31,8 @@ const EXTENSIONS: &str = "update_extensions.sql";
 const REMOVES_THE_OLD_DATA: &str = "delete_old_cluster.sh";
 /// So it says that files can be neither linked nor cloned where the data directories lie.
 const NOT_ON_THIS_DISK: &str = "between old and new data directories";
+/// More than a server has in practice. The control file does not record this setting.
+const MAX_SLOTS: u32 = 4096;
 /// How much of what it found is told, lines for each list.
 const FOUND: usize = 5;
 /// The old server is started by `pg_upgrade` as it is configured, and must archive nothing then, nor wait for standbys.
@@ -228,9 +230,12 @@ impl Instance {
                 why: "the server was not shut down cleanly and must be started again first".to_owned(),
             });
         }
+        let data_dir = &self.config().data_dir;
+        // A postmaster that is killed after its shutdown checkpoint leaves this file. pg_upgrade would then test the
+        // server through libpq's default socket directory, and fail.
+        durable_file::remove(&data_dir.join("postmaster.pid"))?;
         let place = successor.at_work();
         rename(&successor.empty(), &place)?;
-        let data_dir = &self.config().data_dir;
         if successor.transfer == Transfer::Swap {
             durable_file::replace(&data_dir.join(MOVES), "", 0o600)?;
         }
@@ -383,6 +388,11 @@ impl Instance {
             "-c max_connections={} -c max_worker_processes={} -c max_locks_per_transaction={}",
             limits.max_connections, limits.max_worker_processes, limits.max_locks_per_transaction
         );
+        // From version 17, pg_upgrade migrates logical slots, and refuses a new server that could not hold them.
+        let limits = match self.version_num() >= 170_000 {
+            true => format!("{limits} -c wal_level=logical -c max_replication_slots={MAX_SLOTS}"),
+            false => limits,
+        };
         let mut program = Program::new("pg_upgrade")
             .of(&successor.programs)
             .within(place)

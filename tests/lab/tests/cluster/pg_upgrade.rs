@@ -262,7 +262,10 @@ async fn a_single_server_goes_back_after_copies_and_stays_after_links() -> Resul
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let scene = Scene::start(&lab, "single", |cluster| {
-        cluster.postgres(old).data_nodes(1).timing("default")
+        let cluster = cluster.postgres(old).data_nodes(1).timing("default");
+        cluster
+            .parameter("archive_mode", "on")
+            .parameter("archive_command", "true")
     })
     .await?;
     let olds = scene.cluster.pg_addresses();
@@ -272,6 +275,20 @@ async fn a_single_server_goes_back_after_copies_and_stays_after_links() -> Resul
         "CREATE DATABASE sorted TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'de-AT' ENCODING 'UTF8'";
     sql::query(olds[0], icu).await?;
     sql::query_in(olds[0], "sorted", SORTED).await?;
+    let subscription =
+        "CREATE SUBSCRIPTION inbound CONNECTION 'host=/nonexistent' PUBLICATION p WITH (connect = false)";
+    sql::query(olds[0], subscription).await?;
+
+    let data_dir = scene.cluster.node("n1").data_dir()?;
+    let to = lab::binaries::major_version(new);
+    let rehearsal = std::path::PathBuf::from(format!("{}-{to}.rehearsal", data_dir.display()));
+    std::fs::write(&rehearsal, "")?;
+    let refused = start(&scene, new, &["--pg-upgrade=copy"])
+        .await
+        .err()
+        .context("a refusal")?;
+    ensure!(format!("{refused:?}").contains(".rehearsal"), "{refused:?}");
+    std::fs::remove_file(rehearsal)?;
 
     // Whether files can be cloned is the file system's to say, before anybody is kept waiting.
     start(&scene, new, &["--pg-upgrade=clone"]).await?;
@@ -290,6 +307,18 @@ async fn a_single_server_goes_back_after_copies_and_stays_after_links() -> Resul
     })
     .await?;
     until_phase(&scene, "ready").await?;
+    let refused = scene.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
+    ensure!(
+        String::from_utf8_lossy(&refused.stderr).contains("subscription:postgres:inbound"),
+        "{refused:?}"
+    );
+    sql::query(olds[0], "ALTER SUBSCRIPTION inbound SET (slot_name = NONE)").await?;
+    sql::query(olds[0], "DROP SUBSCRIPTION inbound").await?;
+    // The postmaster waits for the archiver after its shutdown checkpoint, so it is killed and leaves its lock file.
+    let archiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'";
+    let archiver = sql::value(olds[0], archiver).await?.parse()?;
+    let archiver = scene.cluster.node("n1").host().outer_pid(archiver);
+    lab::processes::signal(archiver.context("the archiver")?, Signal::SIGSTOP)?;
     scene.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
     wait_until("the new version serves what was there", RECOVERY, || async {
         let server = writable(&all).await?;
