@@ -80,16 +80,24 @@ impl Coordinator {
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut state = self.consensus().watch();
         let mut reports = self.node.reports.watch();
+        let (me, mut led, mut leader) = (self.node.id(), false, None);
         loop {
             let current = state.borrow_and_update().clone();
             reports.borrow_and_update();
             self.remember(&current);
             let leads = self.consensus().leads();
             if leads {
+                if let Some(previous) = leader.replace(me).filter(|_| !led) {
+                    self.desk()
+                        .memory
+                        .took_over(previous, &current, me, self.node.clock.now());
+                }
                 self.turn(&current).await;
             } else {
+                leader = self.consensus().raft_leader().filter(|it| *it != me).or(leader);
                 self.forget_round();
             }
+            led = leads;
             tokio::select! {
                 () = tokio::time::sleep(if leads { self.pause(&current) } else { FOLLOWING }) => {}
                 _ = reports.changed(), if leads => {}

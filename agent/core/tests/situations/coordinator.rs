@@ -123,6 +123,18 @@ fn a_silent_holder_is_not_deposed_before_a_majority_says_that_it_is_free() {
 }
 
 #[test]
+fn after_an_outage_the_lease_may_resume_but_a_dead_leader_is_replaced_at_once() {
+    let state = serving(SyncMode::Quorum);
+    for (previous, waited_ms, releases) in [(N1, 0, true), (N2, 0, false), (N3, 0, false), (N3, 500, true)] {
+        let mut view = coordinator_view(N2, &state, all_well());
+        view.memory
+            .took_over(previous, &state, N2, MonoTime(NOW.0 - waited_ms));
+        view.memory.bound = [N2, N3].map(|node| (node, (NOW, Duration::ZERO))).into();
+        assert_eq!(decide(&view).rule == "begin-release", releases, "{previous}");
+    }
+}
+
+#[test]
 fn a_receipt_begins_the_release_at_once() {
     let state = serving(SyncMode::Quorum);
     let mut view = coordinator_view(N2, &state, all_well());

@@ -176,3 +176,37 @@ async fn a_suspended_server_is_killed_if_its_guard_dies() -> Result<()> {
     scene.cluster.heal()?;
     scene.end().await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fast_profile_moves_the_raft_leader_and_resumes_after_brief_outages() -> Result<()> {
+    let Some(lab) = lab_with_network() else {
+        return Ok(());
+    };
+    let scene = Scene::start(&lab, "brief", |cluster| cluster.timing("lan-fast")).await?;
+    let cluster = &scene.cluster;
+    wait_until("a standby is the Raft leader", RECOVERY, || async {
+        let shown: serde_json::Value =
+            serde_json::from_str(&cluster.pgctl_ok(&["status", "-o", "json"]).await?)?;
+        let leader = shown["raft_leader"].as_str().unwrap_or_default();
+        ensure!(scene.others.iter().any(|name| name == leader), "{shown}");
+        Ok(())
+    })
+    .await?;
+    let (primary, before) = (cluster.node(&scene.first), history(&scene).await?);
+    let session = open_transaction(primary).await?;
+    for outage_ms in [900, 1_200, 1_500] {
+        for name in cluster.names() {
+            cluster.isolate_from_peers(&name)?;
+        }
+        tokio::time::sleep(Duration::from_millis(outage_ms)).await;
+        cluster.heal()?;
+        session
+            .batch_execute("SELECT 1")
+            .await
+            .with_context(|| primary.log_tail(40))?;
+        cluster.wait_all_in_sync(RECOVERY).await?;
+    }
+    session.batch_execute("COMMIT").await?;
+    ensure!(history(&scene).await? == before, "{}", primary.log_tail(40));
+    scene.end().await.map(drop)
+}

@@ -57,6 +57,17 @@ impl CoordinatorMemory {
         }
     }
 
+    /// This node has become the coordinator after `previous`, which may be itself. Unless that was the primary's node,
+    /// the loss of the primary does not explain the change, but an outage does.
+    pub fn took_over(&mut self, previous: NodeId, state: &ClusterState, me: NodeId, now: MonoTime) {
+        if state
+            .holder
+            .is_some_and(|holder| holder != previous || holder == me)
+        {
+            self.reconnected = Some(now);
+        }
+    }
+
     /// Takes note of what the newest reports say.
     pub fn hear(&mut self, state: &ClusterState, reports: &ClusterView) {
         for (at, report) in reports.reports.values() {
