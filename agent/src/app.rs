@@ -16,7 +16,7 @@ use crate::driver::{
 };
 use crate::guard_command::kill_by;
 use crate::lease::{self, Fences, Lease};
-use crate::neighbours::{Hooks, PoolerNews, Poolers};
+use crate::neighbours::{HookFiles, Hooks, PoolerNews, Poolers};
 use crate::server_config::{credentials, member, names_of_server, server_config};
 use crate::stopping::{self, EndsWith, Stoppable, consensus_failed, ended_without_a_word, give_up};
 use crate::upgrade::{NodeFile, Replaced, UpgradeService, Upgrades};
@@ -325,10 +325,17 @@ impl Agent<'_> {
         stop: &watch::Receiver<bool>,
         tasks: &mut JoinSet<anyhow::Result<()>>,
     ) {
+        let weak = Arc::downgrade(node);
+        let report = move |error| {
+            drop(
+                weak.upgrade()
+                    .inspect(|node| node.report_effect(Effect::Hooks, error)),
+            )
+        };
+        let files = HookFiles::new(&self.config.node.state_dir, self.file.beside.is_some());
+        let hooks = Hooks::start(self.config.hooks.clone(), files, node.consensus.clone(), report);
         // Set once, here.
-        let _ = node
-            .hooks
-            .set(Hooks::start(self.config.hooks.clone(), node.consensus.clone()));
+        let _ = node.hooks.set(hooks);
         major_upgrade::run_effects(self.file, node, stop, tasks);
         if let Some(addresses) = self
             .config
@@ -356,6 +363,7 @@ impl Agent<'_> {
             let poolers = Arc::new(Poolers::new(
                 self.config.poolers.clone(),
                 node.consensus.clone(),
+                node.lease.clone(),
                 tell,
             ));
             let _ = node.poolers.set(poolers.clone());

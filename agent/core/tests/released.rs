@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 const RELEASED: &str = include_str!("released/0b0d566.txt");
 
 /// Variants that only a feature level above 0 allows to be written, and where that is seen to.
-const LATER_VARIANTS: [&str; 16] = [
+const LATER_VARIANTS: [&str; 17] = [
     // The command that raises it, proposed when every agent has said that it understands it.
     "Command::RaiseLevel",
     // From level 2 on: the services of upgrades ask for it.
@@ -32,6 +32,7 @@ const LATER_VARIANTS: [&str; 16] = [
     "Command::Present",
     // From level 3 on: the poolers' task and the API check the level.
     "Command::RecordPoolerPause",
+    "Command::RecordPoolerResume",
     "Command::CancelSwitchover",
     "Command::Procedure",
     "Command::Inherit",

@@ -63,6 +63,8 @@ pub struct Node {
     pub report_now: Notify,
     /// Woken when clients are let in, or not any more.
     pub gate_turned: Notify,
+    /// The roles may lack the cluster's passwords.
+    pub roles_are_due: Notify,
     /// Woken when the node's loop should look again at once.
     pub look_now: Notify,
     /// Never held while somebody waits for a disk: the loop needs it at each turn.
@@ -255,6 +257,7 @@ impl Node {
             heartbeat: watch::channel(clock.now()).0,
             report_now: Notify::new(),
             gate_turned: Notify::new(),
+            roles_are_due: Notify::new(),
             look_now: Notify::new(),
             marks: tokio::sync::Mutex::new(marks),
             desk: Mutex::new(Desk {

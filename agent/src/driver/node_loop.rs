@@ -84,6 +84,11 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             node.desk().memory.stopped_by_agent = false;
         }
         remember(&node, &current, &pg);
+        let has_ended = matches!(pg.server, Server::Down | Server::NoData | Server::Standby(_));
+        if has_ended && node.hooks.get().is_some_and(|hooks| hooks.take_missed_demotion()) {
+            let node = node.clone();
+            tokio::spawn(async move { node.tell(Moment::Demotion).await });
+        }
         super::replay_conflicts::resolve(&node, &current, &pg);
         let is_standby = matches!(pg.server, Server::Standby(_));
         // An agent before this one may have left clients shut out.
@@ -356,6 +361,7 @@ fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     let reports = node.reports.view();
     let mut desk = node.desk();
     desk.keep_mark_only_for(state.sync_rule());
+    desk.memory.recovery.track(pg, now);
     if desk.memory.rewound && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
         drop(desk);
         // If it fails it is tried again; until then a restart would only wait for a primary.
@@ -388,6 +394,8 @@ fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
             let nearer = desk.reached.replace(end).is_none_or(|before| end > before);
             if steady {
                 desk.came_by = None;
+                // A standby cluster's epoch never changes.
+                desk.rewind_failures.1 = 0;
                 desk.memory.failed_rungs.clear();
             }
             if steady || standby.upstream.is_none() {

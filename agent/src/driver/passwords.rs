@@ -58,6 +58,7 @@ pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: wat
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(AGAIN), if pending => {}
+            () = node.roles_are_due.notified() => pending = true,
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }

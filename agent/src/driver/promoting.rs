@@ -202,12 +202,12 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
         at: wall(),
     };
     tell(&node, open).await?;
-    if !needs_roles {
-        server
-            .instance
-            .ensure_roles()
-            .await
-            .map_err(|error| error.to_string())?;
+    if !needs_roles && let Err(error) = server.instance.ensure_roles().await {
+        tracing::warn!(%error, "could not set the passwords of the agents' roles");
+        // A restarted agent finds them set.
+        if state.promotion.is_none() {
+            node.roles_are_due.notify_one();
+        }
     }
     // pg_rewind of a returning server compares control files, and this one names the new timeline only now.
     server

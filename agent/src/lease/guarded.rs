@@ -31,6 +31,8 @@ struct Book {
     /// The last request to this guard: until when to defer the kill, or not to defer it.
     asked_to_defer: Option<Option<ClockReading>>,
     deferral: Deferral,
+    /// The epoch for which an earlier agent has armed this guard.
+    inherited: Option<Epoch>,
 }
 
 /// What the guard has said about deferring the kill.
@@ -75,6 +77,11 @@ impl Guarded {
     /// Whether the guard freezes the server at the deadline.
     pub fn defers(&self) -> bool {
         self.book.deferral != Deferral::None
+    }
+
+    /// Whether the guard is there, and was armed for `epoch` by an earlier agent.
+    pub fn has_inherited(&self, epoch: Epoch) -> bool {
+        self.line.is_some() && self.book.inherited == Some(epoch)
     }
 
     /// Reads what the guard has said, tells it how long the lease lasts by now, and has it replaced if it has not
@@ -146,6 +153,7 @@ impl Book {
         self.told = None;
         self.unanswered = None;
         self.heard = None;
+        self.inherited = None;
         self.asked_to_defer = None;
         self.deferral = Deferral::None;
     }
@@ -196,6 +204,12 @@ impl Book {
     fn hear(&mut self, frame: Frame, now: ClockReading) -> Option<Epoch> {
         self.heard = Some(now);
         self.unanswered = None;
+        self.inherited = match frame {
+            Frame::Armed { epoch, .. } | Frame::Deferred { epoch, .. } if self.confirmed.is_none() => {
+                Some(epoch)
+            }
+            _ => None,
+        };
         match frame {
             Frame::Armed { epoch, until } if self.told.is_some_and(|(told, _)| told == epoch) => {
                 // The guard thaws the server when it accepts a deadline in the future.
@@ -321,6 +335,15 @@ mod tests {
         assert!(!book.ran_out(at(800), within));
         book.new_guard();
         assert!(book.ran_out(at(800), within));
+    }
+
+    #[test]
+    fn an_earlier_agents_deadline_is_noticed_but_confirms_no_lease() {
+        let mut book = Book::default();
+        book.hear(armed(100), at(1));
+        assert_eq!((book.inherited, book.confirmed), (Some(EPOCH), None));
+        book.hear(Frame::Idle { fenced: EPOCH }, at(101));
+        assert_eq!(book.inherited, None);
     }
 
     #[test]

@@ -46,6 +46,8 @@ pub struct LeaseStatus {
     pub suspended: bool,
     /// It is suspended, or was a moment ago.
     pub just_resumed: bool,
+    /// The guard enforces a deadline of this epoch that an earlier agent gave it.
+    pub inherited: bool,
     /// Until when the guard has agreed to freeze the server instead of killing it.
     pub kill_at: Option<ClockReading>,
 }
@@ -68,6 +70,7 @@ impl LeaseStatus {
             unguarded,
             suspended: self.suspended,
             just_resumed: self.just_resumed,
+            inherited: self.inherited,
         }
     }
 

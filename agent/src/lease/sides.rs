@@ -82,6 +82,9 @@ impl Sides {
             just_resumed: self
                 .last_suspended
                 .is_some_and(|at| !now.any_reached(at.plus(RECOVERY))),
+            inherited: current
+                .zip(self.guarded.as_ref())
+                .is_some_and(|(holder, guarded)| guarded.has_inherited(holder.epoch())),
             kill_at: self.kill_at(now).filter(|_| self.defers()),
         }
     }

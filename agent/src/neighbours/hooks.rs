@@ -2,6 +2,8 @@
 //!
 //! They run one after the other, in the order of what has happened. What an event of a newer epoch has overtaken is not run any more: a
 //! program that moves an address must not do so for a primary that is none by now.
+//!
+//! A file records that `promotion` has run and `demotion` has not, so that the next agent runs it after a crash.
 
 use crate::config::Hook;
 use agent_core::cluster::Command;
@@ -10,9 +12,11 @@ use agent_core::redact;
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
 use serde_json::json;
+use std::fs::File;
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, oneshot};
@@ -66,6 +70,38 @@ pub struct Hooks {
     hooks: Arc<Vec<Hook>>,
     queue: mpsc::UnboundedSender<Told>,
     newest: Arc<AtomicU64>,
+    /// An earlier agent has run `promotion`, and no agent has run `demotion` since.
+    was_promoted: Arc<AtomicBool>,
+}
+
+/// Where the hooks keep their state.
+pub struct HookFiles {
+    promoted: PathBuf,
+    /// During a major upgrade, both agents of a node share it, so that one's `demotion` ends before the other's `promotion`.
+    lock: PathBuf,
+}
+
+impl HookFiles {
+    /// `is_beside`: another agent, whose state directory contains this one's, has started this agent.
+    #[must_use]
+    pub fn new(state_dir: &std::path::Path, is_beside: bool) -> HookFiles {
+        let shared = state_dir.parent().filter(|_| is_beside).unwrap_or(state_dir);
+        HookFiles {
+            promoted: state_dir.join("hooks.promoted"),
+            lock: shared.join("hooks.lock"),
+        }
+    }
+
+    /// Waits for the other agent's hooks. They stay excluded until the result is dropped.
+    fn begin(&self, moment: Moment) -> std::io::Result<File> {
+        let lock = File::options().create(true).append(true).open(&self.lock)?;
+        lock.lock()?;
+        // It need not be durable, and a failover must not wait for a flush. A reboot also drops addresses.
+        if moment == Moment::Promotion {
+            File::create(&self.promoted)?;
+        }
+        Ok(lock)
+    }
 }
 
 struct Told {
@@ -76,20 +112,33 @@ struct Told {
 }
 
 impl Hooks {
-    /// Runs `hooks` on a task of its own, for as long as somebody may tell them something.
+    /// Runs `hooks` on a task of its own, for as long as somebody may tell them something. `report` gets the
+    /// failure, if any, of each event's hooks.
     #[must_use]
-    pub fn start(hooks: Vec<Hook>, consensus: Arc<dyn Consensus>) -> Hooks {
+    pub fn start(
+        hooks: Vec<Hook>,
+        files: HookFiles,
+        consensus: Arc<dyn Consensus>,
+        report: impl Fn(Option<String>) + Send + 'static,
+    ) -> Hooks {
         let (queue, told) = mpsc::unbounded_channel();
         let started = Hooks {
             hooks: Arc::new(hooks),
             queue,
             newest: Arc::default(),
+            was_promoted: Arc::new(files.promoted.exists().into()),
         };
         if !started.hooks.is_empty() {
             let (hooks, newest) = (started.hooks.clone(), started.newest.clone());
-            tokio::spawn(run_all(hooks, told, newest, consensus));
+            tokio::spawn(run_all(hooks, Arc::new(files), told, newest, consensus, report));
         }
         started
+    }
+
+    /// Whether an earlier agent left `demotion` to be run. Only the first call can return true.
+    #[must_use]
+    pub fn take_missed_demotion(&self) -> bool {
+        self.was_promoted.swap(false, Ordering::SeqCst)
     }
 
     /// Tells them. Comes back at once, unless a program is marked with `wait` for this.
@@ -99,7 +148,9 @@ impl Hooks {
             let hooks = || self.hooks.iter().filter(concerned);
             (hooks().count() > 0, hooks().any(|hook| hook.wait))
         };
-        if !some {
+        if matches!(moment, Moment::Promotion | Moment::Demotion) {
+            self.was_promoted.store(false, Ordering::SeqCst);
+        } else if !some {
             return;
         }
         self.newest.fetch_max(epoch.0, Ordering::SeqCst);
@@ -118,11 +169,19 @@ impl Hooks {
 
 async fn run_all(
     hooks: Arc<Vec<Hook>>,
+    files: Arc<HookFiles>,
     mut told: mpsc::UnboundedReceiver<Told>,
     newest: Arc<AtomicU64>,
     consensus: Arc<dyn Consensus>,
+    report: impl Fn(Option<String>),
 ) {
     while let Some(event) = told.recv().await {
+        let (own, moment) = (files.clone(), event.moment);
+        let lock = tokio::task::spawn_blocking(move || own.begin(moment)).await;
+        if let Ok(Err(error)) = &lock {
+            tracing::warn!(%error, "could not record the hook event in the state directory");
+        }
+        let (mut has_run, mut failure) = (false, None);
         for hook in hooks.iter() {
             if !hook.on.contains(&event.moment) {
                 continue;
@@ -132,6 +191,15 @@ async fn run_all(
                 is_overtaken(event.moment, event.epoch, told, consensus.state().epoch)
             };
             let outcome = attempts(hook, &event, consensus.as_ref(), overtaken).await;
+            has_run = true;
+            let outcome = outcome.unwrap_or_else(|why| {
+                failure = Some(format!(
+                    "hook \"{}\" for {} {why}",
+                    hook.program.display(),
+                    moment.name()
+                ));
+                why
+            });
             tracing::info!(program = %hook.program.display(), event = event.moment.name(), epoch = %event.epoch, outcome, "hook");
             let state = consensus.state();
             let command = Command::Note {
@@ -153,6 +221,13 @@ async fn run_all(
                 }
             });
         }
+        if has_run {
+            report(failure);
+        }
+        if moment == Moment::Demotion {
+            // If it stays, the next agent repeats the hooks.
+            drop(tokio::fs::remove_file(&files.promoted).await);
+        }
     }
 }
 
@@ -169,24 +244,24 @@ async fn attempts(
     event: &Told,
     consensus: &dyn Consensus,
     overtaken: impl Fn() -> bool,
-) -> String {
+) -> Result<String, String> {
     let mut outcome = String::new();
     for attempt in 1..=hook.tries {
         if overtaken() {
-            return "superseded by a newer epoch".to_owned();
+            return Ok("superseded by a newer epoch".to_owned());
         }
         let began = Instant::now();
         let ended = run(hook, event, consensus).await;
         let took = format!("after {:.1} s", began.elapsed().as_secs_f32());
         match ended {
-            Ok(()) => return format!("done {took}"),
+            Ok(()) => return Ok(format!("done {took}")),
             Err(why) => outcome = format!("failed {took}, attempt {attempt} of {}: {why}", hook.tries),
         }
         if attempt < hook.tries {
             tokio::time::sleep(PAUSE).await;
         }
     }
-    outcome
+    Err(outcome)
 }
 
 async fn run(hook: &Hook, event: &Told, consensus: &dyn Consensus) -> Result<(), String> {

@@ -6,5 +6,5 @@ mod hooks;
 mod pgbouncer;
 
 pub use address::{Addresses, IpNet};
-pub use hooks::{Hooks, Moment};
+pub use hooks::{HookFiles, Hooks, Moment};
 pub use pgbouncer::{PauseError, PoolerNews, Poolers};

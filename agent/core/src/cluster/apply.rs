@@ -197,6 +197,11 @@ impl ClusterState {
             } => self.set_maintenance(*node, *on, *until, *at),
             Command::Present { node, start } => self.show(*node, *start),
             Command::RecordPoolerPause { node, pause } => self.record_pooler_pause(*node, pause.as_ref()),
+            Command::RecordPoolerResume {
+                owner,
+                epoch,
+                address,
+            } => self.record_pooler_resume(*owner, *epoch, address),
             Command::TagMember { node, tags, at, .. } => self.tag_member(*node, tags, *at),
             Command::ChangeAccess { name, change, at, .. } => self.change_access(name, change, *at),
             Command::ChangeSecrets { secrets, at, .. } => self.change_secrets(secrets, *at),
@@ -485,6 +490,7 @@ impl Command {
             | Command::AnnounceMember { .. }
             | Command::Present { .. }
             | Command::RecordPoolerPause { .. }
+            | Command::RecordPoolerResume { .. }
             | Command::VotersSettled { .. }
             | Command::ChooseCreator { .. }
             | Command::AdoptSystem { .. }

@@ -256,6 +256,12 @@ pub enum Command {
         node: NodeId,
         pause: Option<super::PoolerPause>,
     },
+    /// An agent has resumed the pooler at `address`, which `owner` paused in the past `epoch`; from level 3 on.
+    RecordPoolerResume {
+        owner: NodeId,
+        epoch: Epoch,
+        address: String,
+    },
     /// An operator cancels the switchover, unless its primary is already shutting down; from level 3 on.
     CancelSwitchover {
         request: RequestId,
@@ -410,6 +416,7 @@ impl Command {
             | Command::AnnounceMember { .. }
             | Command::Present { .. }
             | Command::RecordPoolerPause { .. }
+            | Command::RecordPoolerResume { .. }
             | Command::VotersSettled { .. } => None,
         }
     }
@@ -426,6 +433,7 @@ impl Command {
             | Command::AnnounceMember { .. }
             | Command::Present { .. }
             | Command::RecordPoolerPause { .. }
+            | Command::RecordPoolerResume { .. }
             | Command::VotersSettled { .. } => {}
         }
         self

@@ -170,6 +170,7 @@ impl Command {
                 | Command::PlanSwitchover { .. }
                 | Command::Present { .. }
                 | Command::RecordPoolerPause { .. }
+ | Command::RecordPoolerResume { .. }
         )
     }
 }

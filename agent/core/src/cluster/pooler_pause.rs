@@ -1,7 +1,8 @@
 //! The PgBouncer databases that agents have paused, and when they may be resumed.
 //!
 //! An agent records the databases before it pauses them, and deletes its record after it has resumed them. So a pause
-//! survives no crash, and no agent resumes a database that an operator paused.
+//! survives no crash, and no agent resumes a database that an operator paused. If the primary changes first, another
+//! agent resumes them and records that, so that nobody repeats it over a later pause.
 
 use super::apply::Outcome;
 use super::{Applied, ClusterState, SwitchoverPhase};
@@ -21,6 +22,28 @@ pub struct PoolerPause {
     /// The epoch in which that agent's node was the primary.
     pub epoch: Epoch,
     pub databases: PoolerDatabases,
+    /// The poolers that another agent has resumed. The address may have meant a different pooler there.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub resumed: BTreeSet<String>,
+}
+
+impl PoolerPause {
+    #[must_use]
+    pub fn new(epoch: Epoch, databases: PoolerDatabases) -> PoolerPause {
+        PoolerPause {
+            epoch,
+            databases,
+            resumed: BTreeSet::new(),
+        }
+    }
+
+    /// The databases of the pooler at `address`, unless another agent has resumed them.
+    #[must_use]
+    pub fn pending(&self, address: &str) -> Option<&BTreeSet<String>> {
+        self.databases
+            .get(address)
+            .filter(|_| !self.resumed.contains(address))
+    }
 }
 
 impl ClusterState {
@@ -32,6 +55,17 @@ impl ClusterState {
         self.pooler_pauses
             .retain(|node, _| self.members.contains_key(node));
         Ok(Applied::Done)
+    }
+
+    pub(super) fn record_pooler_resume(&mut self, owner: NodeId, epoch: Epoch, address: &str) -> Outcome {
+        // The owner may have become the primary again, and paused again.
+        match self.pooler_pauses.get_mut(&owner) {
+            Some(pause) if pause.epoch == epoch && epoch < self.epoch => {
+                pause.resumed.insert(address.to_owned());
+                Ok(Applied::Done)
+            }
+            _ => Ok(Applied::Unchanged),
+        }
     }
 
     /// Whether a primary of this cluster accepts clients and is not about to stop.

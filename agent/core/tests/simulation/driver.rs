@@ -14,6 +14,7 @@ use agent_core::cluster::{Cause, ClusterState, Command, SwitchoverPhase, SyncRul
 use agent_core::decide::cluster::CoordinatorMemory;
 use agent_core::decide::node::{self, Conf, LeaseView, NodeAction, NodeMemory, NodeView};
 use agent_core::ids::{Epoch, RequestId};
+use agent_core::lease::Watch;
 use agent_core::lease::{Holder, Voter};
 use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
@@ -187,8 +188,10 @@ impl World {
         let backup = self.newest_backup();
         let mutant = self.mutant;
         let without_lease = mutant == Some(Mutant::PromoteWithoutLease);
+        let armed = self.nodes[node].guard.as_ref().and_then(Watch::armed);
         let agent = self.agent(node);
         let lease = LeaseView {
+            inherited: armed.is_some_and(|(epoch, _)| epoch == state.epoch),
             epoch: if without_lease {
                 state.epoch
             } else {
@@ -277,6 +280,7 @@ impl World {
             .map(|deadline| reading.until_any(deadline))
             .unwrap_or_default();
         let memory = &mut agent.memory;
+        memory.recovery.track(pg, now);
         match &pg.server {
             Server::Primary(primary) => {
                 memory.not_streaming_since = None;

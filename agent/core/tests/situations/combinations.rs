@@ -370,21 +370,36 @@ fn new_conflicts_apply_only_once_every_agent_knows_them() {
 #[test]
 fn other_agents_end_a_pooler_pause_only_after_its_epoch() {
     let mut state = cluster(SyncMode::Quorum, &[]);
-    let pause = Some(PoolerPause {
-        epoch: Epoch(1),
-        databases: BTreeMap::new(),
-    });
+    let pause = Some(PoolerPause::new(
+        Epoch(1),
+        BTreeMap::from([("pooler".to_owned(), ["app".to_owned()].into())]),
+    ));
+    let is_pending_after_resume = |state: &mut ClusterState, epoch| {
+        let resume = Command::RecordPoolerResume {
+            owner: N1,
+            epoch: Epoch(epoch),
+            address: "pooler".to_owned(),
+        };
+        state.apply(&resume).expect("accepted");
+        state.pooler_pauses[&N1].pending("pooler").is_some()
+    };
     state
         .apply(&Command::RecordPoolerPause { node: N1, pause })
         .expect("accepted");
     let owed = |state: &ClusterState| [N1, N2].map(|node| state.pooler_pauses_for(node).count());
     assert_eq!(owed(&state), [1, 0]);
+    assert!(is_pending_after_resume(&mut state, 1));
     let grant = failover(&state, &[(N2, 300), (N3, 300)]);
     state
         .apply(&Command::ChangeEpoch(Box::new(grant)))
         .expect("accepted");
     assert_eq!(owed(&state), [1, 1]);
     assert!(!state.accepts_clients(), "the new primary has not committed yet");
+    assert!(
+        is_pending_after_resume(&mut state, 0),
+        "a delayed command about an earlier pause"
+    );
+    assert!(!is_pending_after_resume(&mut state, 1));
 }
 
 #[test]

@@ -244,6 +244,7 @@ pub fn node_view(me: NodeId, state: &ClusterState, mut pg: PgObservation) -> Nod
         lease: LeaseView {
             suspended: false,
             just_resumed: false,
+            inherited: false,
             epoch: if state.holder == Some(me) {
                 state.epoch
             } else {

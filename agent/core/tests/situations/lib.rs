@@ -21,6 +21,7 @@ mod presence;
 mod procedure_errors;
 mod procedures;
 mod purpose;
+mod recovery;
 mod restarts;
 mod restore;
 mod restoring_node;

@@ -153,6 +153,11 @@ fn primary_cut_off_from_the_majority_is_ended_when_nobody_confirms_it() {
     assert_decides(&view, "adopting", &[]);
     view.memory.adopting_since = Some(MonoTime(NOW.0 - 2_000));
     assert_decides(&view, "adoption-failed", &["Fence"]);
+    // The guard ends the server at the earlier agent's deadline.
+    view.lease.inherited = true;
+    assert_decides(&view, "adopting", &[]);
+    view.memory.adopting_since = Some(MonoTime(NOW.0 - 10_000));
+    assert_decides(&view, "adoption-failed", &["Fence"]);
 }
 
 #[test]

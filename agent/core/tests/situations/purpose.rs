@@ -171,7 +171,17 @@ fn a_standby_streams_from_another_as_long_as_that_one_streams() {
         });
     }
     let delay = 2 * 3_600_000;
-    assert_eq!(source_of_n3(&state, report(N2, second)), ("n2".to_owned(), delay));
+    assert_eq!(
+        source_of_n3(&state, report(N2, second.clone())),
+        ("n2".to_owned(), delay)
+    );
+    // In strict mode, also only while enough other standbys confirm commits.
+    let mut strict = state.clone();
+    strict.settings.sync_mode = SyncMode::Strict;
+    for (standbys, source) in [(1, "n2"), (2, "n1")] {
+        strict.settings.sync_standbys = standbys;
+        assert_eq!(source_of_n3(&strict, report(N2, second.clone())).0, source);
+    }
     let cut_off = report(N2, standby(at(2, 300), false));
     assert_eq!(source_of_n3(&state, cut_off), ("n1".to_owned(), delay));
 }

@@ -174,3 +174,19 @@ fn a_node_that_is_not_consistent_yet_restarts_to_follow_a_new_lead() {
         assert_eq!(decide(&view).actions, expected);
     }
 }
+
+#[test]
+fn a_paused_standby_cluster_starts_no_server_that_an_operator_stopped() {
+    let mut state = following();
+    state.pause = Some(agent_core::cluster::Pause {
+        reason: "maintenance".to_owned(),
+        since: WallTime(0),
+        until: None,
+    });
+    for node in [N1, N2] {
+        let mut view = node_view(node, &state, observed(Server::Down, ControlState::ShutDown, 2));
+        assert_eq!(decide(&view).rule, "paused");
+        view.memory.stopped_by_agent = true;
+        assert!(matches!(decide(&view).actions[..], [NodeAction::Start { .. }]));
+    }
+}

@@ -3,6 +3,7 @@
 use super::selection::Snapshot;
 use agent_core::units::Span;
 use pg_client::{Error, Record, Target};
+use std::net::IpAddr;
 use std::time::Duration;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,6 +51,12 @@ impl Console {
         }
     }
 
+    /// Whether the address is certain to mean the same pooler on every machine. A host name may not.
+    pub fn is_shared(&self) -> bool {
+        let ip = self.target.get("host").unwrap_or_default().parse::<IpAddr>();
+        ip.is_ok_and(|ip| !ip.is_loopback() && !ip.is_unspecified())
+    }
+
     pub async fn inspect(&self) -> Result<Snapshot, ConsoleError> {
         let (databases, pools, servers) = tokio::try_join!(
             self.run("SHOW DATABASES", RESPONSE_TIMEOUT),
@@ -73,6 +80,7 @@ impl Console {
     }
 
     pub async fn resume(&self, database: &str) -> Result<(), ConsoleError> {
+        tracing::info!(pooler = self.address, database, "resuming a PgBouncer database");
         let nothing_to_do = ["not paused", "no such database"];
         match self.run(&command("RESUME", database), RESPONSE_TIMEOUT).await {
             Err(ConsoleError::Refused { cause, .. })

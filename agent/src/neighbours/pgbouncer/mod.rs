@@ -6,6 +6,7 @@
 mod console;
 mod selection;
 
+use crate::lease::Lease;
 use agent_core::cluster::{ClusterState, Command, POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 use agent_core::ids::{Epoch, NodeId};
 use agent_ports::{Consensus, ProposeError};
@@ -34,6 +35,8 @@ pub enum PauseError {
     Console(#[from] ConsoleError),
     #[error("could not record the pause: {0}")]
     Record(#[from] ProposeError),
+    #[error("the lease expired while the pause was being recorded")]
+    LeaseExpired,
 }
 
 /// What the poolers' task reports.
@@ -49,9 +52,11 @@ pub enum PoolerNews {
 struct Local {
     paused: PoolerDatabases,
     since: Option<Instant>,
-    /// The other agents' records that were resumed here.
-    resumed: BTreeMap<NodeId, PoolerPause>,
+    /// The epochs of the records that were resumed here, by their owners.
+    resumed: BTreeMap<NodeId, Epoch>,
     failing: bool,
+    /// This agent has applied an entry that was committed after its start.
+    is_current: bool,
 }
 
 /// Keeps the poolers paused until the cluster state shows why they are.
@@ -63,6 +68,7 @@ pub struct Hold<'a> {
 pub struct Poolers {
     consoles: Vec<Console>,
     consensus: Arc<dyn Consensus>,
+    lease: Lease,
     local: Mutex<Local>,
     /// The last `Upgrade::new_turn` in which the new cluster was seen to accept clients.
     new_cluster_serves: watch::Sender<Option<u64>>,
@@ -74,11 +80,13 @@ impl Poolers {
     pub fn new(
         consoles: Vec<Target>,
         consensus: Arc<dyn Consensus>,
+        lease: Lease,
         tell: impl Fn(PoolerNews) + Send + Sync + 'static,
     ) -> Poolers {
         Poolers {
             consoles: consoles.into_iter().map(Console::new).collect(),
             consensus,
+            lease,
             local: Mutex::default(),
             new_cluster_serves: watch::channel(None).0,
             tell: Box::new(tell),
@@ -101,10 +109,10 @@ impl Poolers {
         let plans = self
             .consoles
             .iter()
-            .map(|console| plan(console, &state, &identity));
+            .map(|console| plan(console, &state, node, &identity));
         let plans = self.reachable(&mut local, join_all(plans).await)?;
         if let Some(earlier) = state.pooler_pauses.get(&node) {
-            merge(&mut local.paused, &earlier.databases);
+            self.add_pending(&mut local.paused, node, earlier);
         }
         for (console, databases) in &plans {
             let names = databases.iter().map(|database| database.name.clone());
@@ -115,11 +123,14 @@ impl Poolers {
                 .extend(names);
         }
         if state.level >= POOLER_PAUSE_LEVEL {
-            let pause = PoolerPause {
-                epoch: state.epoch,
-                databases: local.paused.clone(),
-            };
-            self.record(Some(pause)).await?;
+            self.record(Some(PoolerPause::new(state.epoch, local.paused.clone())))
+                .await?;
+            local.is_current = true;
+            // After a failover, another agent may already have resumed the poolers for this record.
+            let lease = self.lease.status();
+            if state.stands_still().is_none() && !(lease.valid() && lease.epoch == state.epoch) {
+                return Err(PauseError::LeaseExpired);
+            }
         }
         local.resumed.remove(&node);
         let begun = Instant::now();
@@ -144,6 +155,15 @@ impl Poolers {
         loop {
             let mut local = self.local.lock().await;
             let state = states.borrow_and_update().clone();
+            // A restarted agent first sees an old state, whose records may be obsolete.
+            if !local.is_current && local.paused.is_empty() && !state.pooler_pauses.is_empty() {
+                local.is_current = self.catch_up().await;
+                drop(local);
+                if *stop.borrow() {
+                    return;
+                }
+                continue;
+            }
             let new_turn = *cutovers.borrow_and_update();
             let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
                 upgrade.new_side().refused.is_none() && new_turn == Some(upgrade.new_turn)
@@ -185,11 +205,21 @@ impl Poolers {
     fn owed(&self, local: &Local, state: &ClusterState) -> PoolerDatabases {
         let mut owed = local.paused.clone();
         for (owner, pause) in state.pooler_pauses_for(self.consensus.node_id()) {
-            if local.resumed.get(&owner) != Some(pause) {
-                merge(&mut owed, &pause.databases);
+            if local.resumed.get(&owner) != Some(&pause.epoch) {
+                self.add_pending(&mut owed, owner, pause);
             }
         }
         owed
+    }
+
+    fn add_pending(&self, into: &mut PoolerDatabases, owner: NodeId, pause: &PoolerPause) {
+        for console in &self.consoles {
+            if let Some(names) = pending(console, pause, owner == self.consensus.node_id()) {
+                into.entry(console.address.clone())
+                    .or_default()
+                    .extend(names.iter().cloned());
+            }
+        }
     }
 
     async fn resume(&self, local: &mut Local, state: &ClusterState) {
@@ -211,20 +241,61 @@ impl Poolers {
             .zip(&results)
             .filter(|(_, result)| result.is_err());
         let failed: BTreeSet<&String> = failed.map(|(console, _)| &console.address).collect();
-        local.paused = owed;
         local.paused.retain(|address, _| failed.contains(address));
-        let pauses = state.pooler_pauses_for(node);
-        local.resumed = pauses.map(|(owner, pause)| (owner, pause.clone())).collect();
+        // The others are retried only while their records say so.
+        let done = state.pooler_pauses_for(node).filter(|(_, pause)| {
+            !failed
+                .iter()
+                .any(|address| pause.databases.contains_key(*address))
+        });
+        local.resumed = done.map(|(owner, pause)| (owner, pause.epoch)).collect();
         self.report_health(local, results.iter().filter_map(|result| result.as_ref().err()));
         if let Some(since) = local.since.take() {
             (self.tell)(PoolerNews::Resumed(since.elapsed()));
         }
+        self.record_resumes(state, &failed).await;
         if local.paused.is_empty()
-            && state.pooler_pauses.contains_key(&node)
+            && local.resumed.contains_key(&node)
             && let Err(error) = self.record(None).await
         {
             tracing::debug!(%error, "could not delete the record of a PgBouncer pause; retrying");
         }
+    }
+
+    /// Records which poolers were resumed for former primaries. A failure is retried in the next round.
+    async fn record_resumes(&self, state: &ClusterState, failed: &BTreeSet<&String>) {
+        let node = self.consensus.node_id();
+        for (owner, pause) in state.pooler_pauses_for(node).filter(|(owner, _)| *owner != node) {
+            for Console { address, .. } in &self.consoles {
+                if pause.pending(address).is_none() || failed.contains(address) {
+                    continue;
+                }
+                let (epoch, address) = (pause.epoch, address.clone());
+                let command = Command::RecordPoolerResume {
+                    owner,
+                    epoch,
+                    address,
+                };
+                if let Err(error) = self.consensus.propose(command, RECORD_TIMEOUT).await {
+                    return tracing::debug!(%error, "could not record that PgBouncer was resumed; retrying");
+                }
+            }
+        }
+    }
+
+    /// Commits an entry that changes nothing, because no pause has epoch 0.
+    async fn catch_up(&self) -> bool {
+        let command = Command::RecordPoolerResume {
+            owner: self.consensus.node_id(),
+            epoch: Epoch(0),
+            address: String::new(),
+        };
+        let started = tokio::time::Instant::now();
+        let is_committed = self.consensus.propose(command, RETRY_INTERVAL).await.is_ok();
+        if !is_committed {
+            tokio::time::sleep_until(started + RETRY_INTERVAL).await;
+        }
+        is_committed
     }
 
     async fn record(&self, pause: Option<PoolerPause>) -> Result<(), ProposeError> {
@@ -257,16 +328,14 @@ impl Poolers {
 async fn plan<'a>(
     console: &'a Console,
     state: &ClusterState,
+    node: NodeId,
     identity: &Identity,
 ) -> Result<(&'a Console, Vec<Selected>), ConsoleError> {
     let mut databases = console.inspect().await?.select(identity);
     let recorded = |name: &String| {
-        let mut pauses = state.pooler_pauses.values();
-        pauses.any(|pause| {
-            pause
-                .databases
-                .get(&console.address)
-                .is_some_and(|names| names.contains(name))
+        let mut pauses = state.pooler_pauses.iter();
+        pauses.any(|(owner, pause)| {
+            pending(console, pause, *owner == node).is_some_and(|names| names.contains(name))
         })
     };
     databases.retain(|database| !database.already_paused || recorded(&database.name));
@@ -297,10 +366,11 @@ async fn pause_all(console: &Console, databases: &[Selected]) -> Result<(), Cons
     Ok(())
 }
 
-fn merge(into: &mut PoolerDatabases, more: &PoolerDatabases) {
-    for (address, names) in more {
-        into.entry(address.clone())
-            .or_default()
-            .extend(names.iter().cloned());
+/// The databases of `console` that `pause` may still hold. Only its owner is sure to reach the same local pooler.
+fn pending<'a>(console: &Console, pause: &'a PoolerPause, is_own: bool) -> Option<&'a BTreeSet<String>> {
+    if is_own && !console.is_shared() {
+        pause.databases.get(&console.address)
+    } else {
+        pause.pending(&console.address)
     }
 }

@@ -20,14 +20,18 @@ async fn connect(address: SocketAddr, user: &str, database: &str) -> Result<Clie
     Ok(client)
 }
 
+async fn paused_databases(console: &Client) -> Result<Vec<String>> {
+    let messages = console.simple_query("SHOW DATABASES").await?;
+    let paused = messages.iter().filter_map(|message| match message {
+        SimpleQueryMessage::Row(row) if row.get("paused") == Some("1") => row.get("name"),
+        _ => None,
+    });
+    Ok(paused.map(str::to_owned).collect())
+}
+
 async fn until_paused(console: &Client, expected: &[&str]) -> Result<()> {
     wait_until("the expected databases are paused", RECOVERY, || async {
-        let messages = console.simple_query("SHOW DATABASES").await?;
-        let paused = messages.iter().filter_map(|message| match message {
-            SimpleQueryMessage::Row(row) if row.get("paused") == Some("1") => row.get("name"),
-            _ => None,
-        });
-        let paused: Vec<&str> = paused.collect();
+        let paused = paused_databases(console).await?;
         ensure!(paused == expected, "{paused:?}");
         Ok(())
     })
@@ -121,7 +125,26 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
     cluster.node_mut("n2").power_off()?;
     until_paused(&console, &["held"]).await?;
     until_value(pooler.address, COUNT, "1001").await?;
-    Ok(foreign.batch_execute("COMMIT").await?)
+    foreign.batch_execute("COMMIT").await?;
+
+    // The dead primary's record must not undo an operator's pause, whether an agent restarts or switches over.
+    let primary = cluster.wait_for_primary(RECOVERY).await?;
+    let standby = if primary == "n1" { "n3" } else { "n1" };
+    // PgBouncer does not list a wildcard database without clients.
+    let _idle = connect(pooler.address, "postgres", "postgres").await?;
+    console.batch_execute("PAUSE postgres").await?;
+    cluster.node_mut(standby).power_off()?;
+    cluster.node_mut(standby).start().await?;
+    let switchover = ["switchover", "--to", standby, "--yes"];
+    wait_until("the restarted standby takes over", RECOVERY, || {
+        cluster.pgctl_ok(&switchover)
+    })
+    .await?;
+    cluster.node(standby).sql(INSERT).await?;
+    let paused = paused_databases(&console).await?;
+    let logs = [&primary, standby].map(|name| cluster.node(name).log_tail(25));
+    ensure!(paused == ["held", "postgres"], "{paused:?}\n{}", logs.join("\n"));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -250,3 +250,20 @@ impl Clients {
         Ok(())
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missed_demotion_runs_when_the_agent_returns_and_its_failure_shows() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = lab::Cluster::builder(&lab, "hooks").timing("default").build()?;
+    for name in cluster.names() {
+        cluster.node_mut(&name).config.hooks =
+            "[[run]]\non = [\"demotion\"]\ncommand = [\"/bin/false\"]\n".parse()?;
+    }
+    cluster.start().await?;
+    let first = cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.node_mut(&first).power_off()?;
+    cluster.wait_for_primary(RECOVERY).await?;
+    cluster.node_mut(&first).start().await?;
+    crate::orders::wait_explained(&cluster, &first, &["hooks-succeed"], RECOVERY).await?;
+    Ok(())
+}

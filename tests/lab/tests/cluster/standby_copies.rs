@@ -111,10 +111,9 @@ async fn a_restored_standby_starts_although_the_primary_has_changed() -> Result<
     scene.end().await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_that_never_becomes_consistent_is_explained_and_reinitialized() -> Result<()> {
-    let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "incomplete", |cluster| cluster).await?;
+/// Returns a standby that was started without an upstream, and lacks the WAL to become consistent.
+async fn with_inconsistent_standby(lab: &Lab) -> Result<(Scene, String)> {
+    let scene = Scene::start(lab, "incomplete", |cluster| cluster).await?;
     let (target, name) = (scene.others[0].clone(), scene.others[1].clone());
     let cluster = &scene.cluster;
     let primary = cluster.node(&scene.first);
@@ -145,7 +144,25 @@ async fn a_standby_that_never_becomes_consistent_is_explained_and_reinitialized(
         Ok(())
     })
     .await?;
-    cluster.pgctl_ok(&["reinit", &name, "--yes"]).await?;
+    Ok((scene, name))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_never_becomes_consistent_is_explained_and_reinitialized() -> Result<()> {
+    let lab = Lab::new()?;
+    let (scene, name) = with_inconsistent_standby(&lab).await?;
+    scene.cluster.pgctl_ok(&["reinit", &name, "--yes"]).await?;
+    scene.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_lacks_wal_to_become_consistent_gets_it_from_the_primary() -> Result<()> {
+    let lab = Lab::new()?;
+    let (scene, name) = with_inconsistent_standby(&lab).await?;
+    let witness = scene.cluster.node(&name).data_dir()?.join("original");
+    fs::write(&witness, "")?;
+    scene.cluster.wait_all_in_sync(RECOVERY * 2).await?;
+    ensure!(witness.exists(), "the data directory was replaced");
     scene.end().await.map(drop)
 }
 

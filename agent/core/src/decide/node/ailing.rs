@@ -22,7 +22,7 @@ use crate::vitals::{CRASH_LOOP, CRASH_WINDOW_MS, Vitals};
 use std::time::Duration;
 
 /// The checks whose failure is a health problem of the node.
-pub const AILMENTS: [&str; 11] = [
+pub const AILMENTS: [&str; 12] = [
     "server-works",
     "disk-takes-writes",
     "disk-has-room",
@@ -33,6 +33,7 @@ pub const AILMENTS: [&str; 11] = [
     "virtual-ip-works",
     "ports-are-forwarded",
     "passwords-applied",
+    "hooks-succeed",
     "commits-reach-another-site",
 ];
 /// The pause before the next start of a server that does not stay up; it doubles with each further end.

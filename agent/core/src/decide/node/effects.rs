@@ -12,6 +12,7 @@ pub enum Effect {
     VirtualIp,
     Passwords,
     ForwardedPorts,
+    Hooks,
 }
 
 pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
@@ -43,6 +44,11 @@ fn reason(effect: Effect, error: &str) -> Reason {
             "ports-are-forwarded",
             error,
             "Give the agent CAP_NET_ADMIN and load the nft_nat module. Clients can use the new ports meanwhile.",
+        ),
+        Effect::Hooks => Reason::shut(
+            "hooks-succeed",
+            error,
+            "Fix the program, and run it by hand. The next event or a restart of the agent clears this.",
         ),
         Effect::Passwords => Reason::shut(
             "passwords-applied",

@@ -13,6 +13,7 @@ mod fenced;
 mod paused;
 mod presence;
 mod primary;
+mod recovery;
 mod reinit;
 mod replay;
 mod restarts;
@@ -30,11 +31,12 @@ pub use at_work::decide_at_work;
 pub use copying::{LOOK_FOR_A_BACKUP, Rung};
 pub use effects::Effect;
 pub use presence::Presence;
+pub use recovery::Recovery;
 pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};
 
 use super::Decision;
-use crate::cluster::{ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncRule};
+use crate::cluster::{ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::pg::{Lsn, SystemId, TimelineId};
 use crate::reason::Reason;
@@ -98,6 +100,9 @@ pub struct LeaseView {
     /// The server was frozen until a moment ago, so its probes are still late.
     #[serde(default)]
     pub just_resumed: bool,
+    /// The guard still enforces a deadline of this epoch that an earlier agent gave it.
+    #[serde(default)]
+    pub inherited: bool,
 }
 
 /// What the driver remembers between two looks. Losing it costs time, never safety.
@@ -125,6 +130,8 @@ pub struct NodeMemory {
     pub presence: Presence,
     /// Since when this standby has not been streaming although it should.
     pub not_streaming_since: Option<MonoTime>,
+    #[serde(default)]
+    pub recovery: Recovery,
     /// The checkpoint before this switchover was made.
     pub checkpoint_for: Option<RequestId>,
     /// Since when a writable server without a valid lease is being adopted.
@@ -429,7 +436,11 @@ fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
         return decision;
     }
     if let Some(decision) = site::decide(view) {
-        return decision;
+        let phase = view.state.following.as_ref().map(|it| it.phase);
+        return match phase {
+            Some(SitePhase::Following) => paused::restrict(view, decision),
+            _ => decision,
+        };
     }
     if let Some(decision) = upgrading::decide(view) {
         return decision;
@@ -467,11 +478,31 @@ impl NodeView<'_> {
 
     /// Whom this node streams from: the standby that an operator has named, as long as that one streams itself.
     fn source(&self, holder: NodeId) -> NodeId {
-        let named = self.state.streams_from(self.me);
+        let named = self
+            .state
+            .streams_from(self.me)
+            .filter(|_| !self.must_confirm_commits());
         let named = named.and_then(|named| self.peers.iter().find(|report| report.node == named));
         named
             .filter(|report| copying::streams(self, report).is_some())
             .map_or(holder, |report| report.node)
+    }
+
+    /// Whether strict mode blocks commits unless cascading standbys, such as this one, connect to the primary.
+    fn must_confirm_commits(&self) -> bool {
+        let state = &self.state;
+        let is_strict = state.settings.sync_mode == SyncMode::Strict && state.may_be_waited_for(self.me);
+        state
+            .sync_rule()
+            .filter(|_| is_strict && !state.follows_another_site())
+            .is_some_and(|rule| {
+                let direct = self.peers.iter().filter(|it| {
+                    rule.members.contains(&it.node)
+                        && state.streams_from(it.node).is_none()
+                        && copying::streams(self, it).is_some()
+                });
+                direct.count() < state.standbys_wanted() as usize
+            })
     }
 
     /// How to reach `holder`'s server, under the name that this node has in the newest epoch.

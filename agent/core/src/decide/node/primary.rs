@@ -359,7 +359,13 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
 /// be kept only if a majority still supports its epoch.
 fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
-    let patience = view.state.settings.timing.renew();
+    let timing = view.state.settings.timing;
+    // An armed guard stops the server in time, however long this takes.
+    let patience = if view.lease.inherited {
+        timing.lease() * 2
+    } else {
+        timing.renew()
+    };
     match view.memory.adopting_since {
         Some(since) if view.now.since(since) > patience => Decision::act(
             "adoption-failed",

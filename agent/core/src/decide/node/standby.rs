@@ -6,7 +6,7 @@
 //! anything is done about it (`stalled`).
 
 use super::stalled::{self, Mend};
-use super::{Conf, Decision, NodeAction, NodeView, ailing, copying, restarts, slots};
+use super::{Conf, Decision, NodeAction, NodeView, ailing, copying, recovery, restarts, slots};
 use crate::ids::NodeId;
 use crate::pg::{ControlState, Position};
 use crate::reason::Reason;
@@ -43,7 +43,14 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             restarts::take_turn(view).unwrap_or_else(|| follow(view, holder, standby))
         }
         Server::Starting if view.memory.rewound && !pledged => complete_or_stop(view, holder),
-        Server::Starting => come_up(view, holder, pledged),
+        Server::Starting => match source_of_missing_wal(view, holder) {
+            Some(conf)
+                if !pledged && view.memory.recovery.is_stalled(view.now) && !has_upstream_of(view, &conf) =>
+            {
+                Decision::act("stop-to-complete", NodeAction::Stop)
+            }
+            _ => come_up(view, holder, pledged),
+        },
         // It was left hung by an agent that could not end it any more.
         Server::Unresponsive { .. } if was_writable(view) && ailing::hangs(view) => Decision::act(
             "hung-without-the-epoch",
@@ -149,6 +156,9 @@ fn bring_back(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<No
     if (view.memory.diverged == Some(epoch) || view.pg.strayed.is_some()) && !pledged {
         return rewind(view, holder);
     }
+    if let Some(conf) = source_of_missing_wal(view, holder).filter(|_| !pledged) {
+        return Decision::act("start-to-complete", NodeAction::Start { conf });
+    }
     match view.following(holder) {
         Some(conf) if !pledged && view.memory.lineage == Some(epoch) => {
             Decision::act("start-and-follow", NodeAction::Start { conf })
@@ -182,12 +192,40 @@ fn complete(view: &NodeView<'_>, holder: NodeId) -> Completion {
         lsn: control.min_recovery,
     });
     match needs.map(|needs| line(view, needs)) {
-        Some(Line::Same) => view
-            .following(holder)
-            .map_or(Completion::NotKnown, |conf| Completion::From(Box::new(conf))),
+        Some(Line::Same) => view.following(holder).map_or(Completion::NotKnown, |conf| {
+            Completion::From(Box::new(until_compared(view, conf)))
+        }),
         Some(Line::Left) => Completion::Never,
         Some(Line::Unknown) | None => Completion::NotKnown,
     }
+}
+
+/// Local WAL can extend past the primary's fork, and the server would report that position as flushed. So it connects
+/// under a name that no synchronous rule lists, until `follow` has compared the end of its WAL.
+fn until_compared(view: &NodeView<'_>, mut conf: Conf) -> Conf {
+    if let Some(upstream) = conf
+        .upstream
+        .as_mut()
+        .filter(|_| view.memory.lineage != Some(view.state.epoch))
+    {
+        upstream.application_name = format!("{}_recovering", view.state.name_of(view.me));
+    }
+    conf
+}
+
+/// The configuration for a server whose recovery has stalled, whatever the cause. A delayed standby waits on purpose.
+fn source_of_missing_wal(view: &NodeView<'_>, holder: NodeId) -> Option<Conf> {
+    let lacks_wal = view.memory.recovery.has_stalled() && view.state.delay_ms(view.me) == 0;
+    match lacks_wal.then(|| complete(view, holder))? {
+        Completion::From(conf) => Some(*conf),
+        Completion::Never | Completion::NotKnown => None,
+    }
+}
+
+/// Other settings are no reason to interrupt a recovery.
+fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
+    let address = |conf: &Conf| conf.upstream.as_ref().map(|it| (it.host.clone(), it.port));
+    view.conf.as_ref().and_then(address) == address(conf)
 }
 
 /// Nobody can tell a server that admits nobody to follow another primary: it is started anew.
@@ -365,7 +403,8 @@ fn come_up(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeA
             "server-has-replayed",
             "the server is replaying local WAL, and follows the primary only after reaching a consistent state",
             format!(
-                "Wait for replay to finish. If the server log shows that it waits for WAL, run \"pgctl reinit {}\".",
+                "Wait for replay to finish. If the server log shows that it waits for WAL for more than {} s, run \"pgctl reinit {}\".",
+                recovery::STALLED_AFTER.as_secs(),
                 view.state.name_of(view.me)
             ),
         ));

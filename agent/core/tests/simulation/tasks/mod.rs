@@ -92,7 +92,9 @@ impl World {
     /// Passes the result of a proposal to the task that waits for it. A timeout counts as not accepted.
     pub fn task_proposal_ended(&mut self, node: usize, command: &Command, accepted: bool) {
         match command {
-            Command::RecordPoolerPause { pause: Some(_), .. } => self.pause_recorded(node, accepted),
+            Command::RecordPoolerPause {
+                pause: Some(pause), ..
+            } => self.pause_recorded(node, pause.epoch, accepted),
             Command::Duty(change) => self.job_change_ended(node, change, accepted),
             _ => {}
         }

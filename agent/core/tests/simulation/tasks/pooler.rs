@@ -4,8 +4,10 @@ use super::Defect;
 use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::{ClusterState, Command, POOLER_PAUSE_LEVEL, PoolerPause};
-use agent_core::ids::NodeId;
+use agent_core::ids::{Epoch, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+
+const ADDRESS: &str = "pooler:6432";
 
 /// The procedure that holds the pause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,13 +35,18 @@ pub struct Client {
 }
 
 fn names_the_database(pause: &PoolerPause) -> bool {
-    pause.databases.values().any(|names| !names.is_empty())
+    pause.pending(ADDRESS).is_some_and(|names| !names.is_empty())
 }
 
 impl World {
     fn is_recording(&mut self, node: usize) -> bool {
         let mut proposals = self.agent(node).proposals.iter();
-        proposals.any(|(_, command)| matches!(command, Command::RecordPoolerPause { .. }))
+        proposals.any(|(_, command)| {
+            matches!(
+                command,
+                Command::RecordPoolerPause { .. } | Command::RecordPoolerResume { .. }
+            )
+        })
     }
 
     /// Starts the pause, or returns its progress. The owner must call `release_pooler` afterward.
@@ -61,10 +68,10 @@ impl World {
         client.paused |= ours;
         client.hold = Some((owner, Pause::Pending));
         let names: BTreeSet<String> = client.paused.then(|| "app".to_owned()).into_iter().collect();
-        let pause = Some(PoolerPause {
-            epoch: state.epoch,
-            databases: BTreeMap::from([("pooler:6432".to_owned(), names)]),
-        });
+        let pause = Some(PoolerPause::new(
+            state.epoch,
+            BTreeMap::from([(ADDRESS.to_owned(), names)]),
+        ));
         self.propose(
             node,
             Command::RecordPoolerPause {
@@ -75,7 +82,11 @@ impl World {
         Pause::Pending
     }
 
-    pub(super) fn pause_recorded(&mut self, node: usize, accepted: bool) {
+    pub(super) fn pause_recorded(&mut self, node: usize, epoch: Epoch, accepted: bool) {
+        let reading = self.reading(node);
+        let lease = self.agent(node).holder.as_ref();
+        // After the lease, another agent may already have resumed the pooler for this record.
+        let accepted = accepted && lease.is_some_and(|it| it.valid(reading) && it.epoch() == epoch);
         let client = &mut self.tasks(node).pooler;
         let Some((_, pause)) = &mut client.hold else {
             return;
@@ -114,6 +125,19 @@ impl World {
         {
             self.effects.pooler_paused = false;
             self.note(|| format!("n{} resumes the pooler", node + 1));
+        }
+        for (owner, pause) in
+            pauses().filter(|(owner, pause)| *owner != id(node) && names_the_database(pause))
+        {
+            let (epoch, address) = (pause.epoch, ADDRESS.to_owned());
+            self.propose(
+                node,
+                Command::RecordPoolerResume {
+                    owner,
+                    epoch,
+                    address,
+                },
+            );
         }
         if state.pooler_pauses.contains_key(&id(node)) {
             self.propose(

@@ -1,0 +1,76 @@
+//! A standby that stays in startup, because it lacks the WAL to become consistent.
+
+use crate::fixtures::*;
+use agent_core::cluster::SyncMode;
+use agent_core::decide::node::{NodeAction, decide};
+use agent_core::ids::Epoch;
+use agent_core::pg::ControlState::{self, InArchiveRecovery, InCrashRecovery};
+use agent_core::pg::{Lsn, TimelineId};
+use agent_core::time::MonoTime;
+use agent_core::view::Server;
+
+#[derive(Clone, Copy)]
+struct Situation {
+    control: ControlState,
+    waited_ms: u64,
+    /// The minimum recovery point after that time. It was 200.
+    needs: u64,
+    fork: u64,
+    pledge: u64,
+}
+
+const STALLED: Situation = Situation {
+    control: InArchiveRecovery,
+    waited_ms: 61_000,
+    needs: 200,
+    fork: 250,
+    pledge: 1,
+};
+
+/// Whether the server is stopped, and the name under which it connects after a stop.
+fn outcome(it: Situation) -> (bool, Option<String>) {
+    let mut state = serving(SyncMode::Quorum);
+    state.timeline = TimelineId(3);
+    let mut view = node_view(N2, &state, observed(Server::Starting, it.control, 2));
+    view.holder = Some(report(N1, primary(at(3, 300), it.fork, 1, &[])).into());
+    (view.memory.lineage, view.conf, view.pledge) = (None, None, Epoch(it.pledge));
+    for (needs, elapsed) in [(200, 0), (it.needs, it.waited_ms)] {
+        view.pg.control.as_mut().expect("has data").min_recovery = Lsn(needs);
+        view.now = MonoTime(NOW.0 + elapsed);
+        view.memory.recovery.track(&view.pg, view.now);
+    }
+    let stops = decide(&view).actions == [NodeAction::Stop];
+    view.pg.server = Server::Down;
+    view.memory.recovery.track(&view.pg, view.now);
+    match decide(&view).actions.pop() {
+        Some(NodeAction::Start { conf }) => (stops, conf.upstream.map(|it| it.application_name)),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn it_restarts_with_an_upstream_but_confirms_no_commits() {
+    assert_eq!(outcome(STALLED), (true, Some("n2_recovering".to_owned())));
+}
+
+#[test]
+fn it_is_left_alone_while_it_advances_or_may_have_diverged() {
+    for situation in [
+        Situation {
+            waited_ms: 5_000,
+            ..STALLED
+        },
+        Situation {
+            needs: 210,
+            ..STALLED
+        },
+        Situation {
+            control: InCrashRecovery,
+            ..STALLED
+        },
+        Situation { fork: 150, ..STALLED },
+        Situation { pledge: 2, ..STALLED },
+    ] {
+        assert_eq!(outcome(situation), (false, None));
+    }
+}
