@@ -15,7 +15,7 @@ use tokio::sync::watch;
 /// How often a report goes out although nothing has changed.
 const EVERY: Duration = Duration::from_millis(250);
 /// The shortest pause between two reports.
-const AT_MOST_EVERY: Duration = Duration::from_millis(10);
+const AT_MOST_EVERY: Duration = Duration::from_millis(3);
 /// How long the coordinator may take to answer.
 const DEADLINE: Duration = Duration::from_millis(500);
 

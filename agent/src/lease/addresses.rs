@@ -6,13 +6,16 @@
 use super::wire::{Datagram, Kind};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::ClockReading;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The peers, and the renewal interval.
+/// How many renewals can await an answer and still be timed.
+const TIMED: usize = 32;
+
+/// The peers, the renewal interval, and when this node's latest renewals were sent.
 #[derive(Debug, Default)]
-pub(super) struct Addresses(BTreeMap<NodeId, Peer>, Duration);
+pub(super) struct Addresses(BTreeMap<NodeId, Peer>, Duration, VecDeque<(Stamp, ClockReading)>);
 
 #[derive(Debug, Default)]
 struct Peer {
@@ -69,11 +72,25 @@ impl Addresses {
                     .longest_silence
                     .max(Some(now.since_longest(before.plus(self.1))));
             }
+            // Constant latency leaves no gaps, but shortens the lease all the same.
+            let sent = self
+                .2
+                .iter()
+                .find(|(sent, _)| *sent == stamp && datagram.kind == Kind::Granted);
+            peer.longest_silence = peer
+                .longest_silence
+                .max(sent.map(|(_, at)| now.since_longest(*at)));
             *newest = stamp;
             peer.came_from = Some(from);
             peer.heard = Some(now);
         }
         news
+    }
+
+    /// Starts timing a renewal's round trip.
+    pub(super) fn sent(&mut self, stamp: Stamp, now: ClockReading) {
+        self.2.truncate(TIMED - 1);
+        self.2.push_front((stamp, now));
     }
 
     /// Every address at which the node may be.
@@ -186,6 +203,21 @@ mod tests {
         assert_eq!(book.longest_silences_ms(), [(PEER, 3_000)]);
         book.runs_as(PEER, 2);
         assert_eq!(book.longest_silences_ms(), []);
+    }
+
+    #[test]
+    fn a_slow_round_trip_counts_although_answers_arrive_evenly() {
+        let mut book = book(&[]);
+        book.expect_every(Duration::from_millis(100));
+        let time = |ms| ClockReading::default().plus(Duration::from_millis(ms));
+        let answers = [1, 2, 3].map(|round| datagram(round, Kind::Granted));
+        for it in &answers {
+            book.sent((it.epoch, it.incarnation, it.round), time(it.round * 100));
+        }
+        for it in &answers {
+            book.heard(it, at("10.0.0.1:7"), time(it.round * 100 + 320));
+        }
+        assert_eq!(book.longest_silences_ms(), [(PEER, 320)]);
     }
 
     #[test]

@@ -224,6 +224,8 @@ impl Sides {
             FIRST_RENEWALS
         };
         self.next_renewal = now.plus(pause);
+        self.peers
+            .sent((renewal.epoch, self.incarnation, renewal.round), now);
         let promise = if renewal.is_probe {
             Duration::ZERO
         } else {

@@ -5,7 +5,7 @@ use super::shared::Lease;
 use agent_core::time::ClockReading;
 use std::time::Duration;
 
-/// How long the voters wait for a restarting agent.
+/// How long the voters wait for a restarting agent, unless their promises are longer.
 const RESTART_WITHIN: Duration = Duration::from_secs(6);
 const PREPARE_WITHIN: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
@@ -35,7 +35,9 @@ impl Lease {
         };
         let by = {
             let mut sides = self.shared.lock();
-            let limit = RESTART_WITHIN.min(sides.suspension);
+            let limit = RESTART_WITHIN
+                .max(sides.timing.promise() + sides.timing.renew())
+                .min(sides.suspension);
             if !sides.may_suspend || limit <= sides.timing.promise() {
                 return;
             }

@@ -6,7 +6,7 @@ use super::executor::Job;
 use super::gate::Difference;
 use super::primary::new_cluster;
 use super::programs_of;
-use agent_core::cluster::{StepError, Transfer, UpgradeOrder, UpgradePhase};
+use agent_core::cluster::{StepError, Transfer, UPGRADE_GATE_LEVEL, UpgradeOrder, UpgradePhase};
 use agent_core::pg::{ControlFile, ControlState};
 use agent_core::view::{PgObservation, Server};
 use agent_ports::wall_time::stamp;
@@ -89,7 +89,10 @@ impl Job<'_> {
             let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
             let (_, obstacles) = self.decide_on_forwarding().await?;
             let mut differences = self.weigh(obstacles).0;
-            differences.extend(self.subscriptions_that_stop().await?);
+            // While some agents are outdated, nothing can be accepted.
+            if self.state.level >= UPGRADE_GATE_LEVEL {
+                differences.extend(self.subscriptions_that_stop().await?);
+            }
             super::gate::require_accepted(self.upgrade, &differences)?;
             let own = cluster
                 .members

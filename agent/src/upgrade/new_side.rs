@@ -165,15 +165,7 @@ impl Upgrades {
                 let programs = programs.transpose().map_err(|error| error.to_string())?;
                 let text = room.for_new_side(&state, &wanted, programs.as_deref())?;
                 let places = room.places(wanted.to);
-                // After the cutover, a missing mark means that the state directory was replaced.
-                let is_new = matches!(
-                    wanted.phase,
-                    UpgradePhase::Building
-                        | UpgradePhase::Ready
-                        | UpgradePhase::Copying
-                        | UpgradePhase::Following
-                );
-                if is_new && let Some(path) = places.foreign_files().first() {
+                if let Some(path) = places.foreign_files().first() {
                     return Err(format!(
                         "\"{path}\" exists, but does not belong to this upgrade; move it away"
                     ));

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 const DOING: &str = "terminate client sessions";
 /// How long they may take to end.
 const WITHIN: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(2);
+const POLL: Duration = Duration::from_millis(1);
 
 impl Instance {
     /// Whether the running server is known to let clients in; if it is known not to, it has none left. `None` while neither is known.

@@ -101,6 +101,8 @@ pub(super) struct Gate<'a> {
 /// What the gate has seen of the things that clients can change until they are paused.
 pub(super) struct Passed {
     globals: Inventory,
+    /// It has read `globals`, so its catalog caches are warm, and it does not delay the replication marker.
+    session: Session,
     /// In the order of the databases.
     large_objects: Vec<String>,
     pub remarks: Vec<String>,
@@ -152,6 +154,7 @@ impl Gate<'_> {
         }
         Ok(Passed {
             globals,
+            session: from,
             large_objects,
             remarks,
         })
@@ -161,7 +164,7 @@ impl Gate<'_> {
     pub async fn pass_again(&self, passed: &Passed, pairs: &[Pair]) -> Result<(), String> {
         let mut found = Vec::new();
         if let Some(pair) = pairs.first() {
-            let globals = self.read_globals(&pair.from).await?;
+            let globals = self.read_globals(&passed.session).await?;
             if globals != passed.globals {
                 found = self.impose_globals(globals, &pair.to).await?;
             }

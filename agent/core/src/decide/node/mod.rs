@@ -498,7 +498,9 @@ impl NodeView<'_> {
             .is_some_and(|rule| {
                 let direct = self.peers.iter().filter(|it| {
                     rule.members.contains(&it.node)
-                        && state.streams_from(it.node).is_none()
+                        && state
+                            .streams_from(it.node)
+                            .is_none_or(|source| source == rule.primary)
                         && copying::streams(self, it).is_some()
                 });
                 direct.count() < state.standbys_wanted() as usize

@@ -10,15 +10,24 @@ use std::time::Duration;
 
 /// The start does not wait longer. The periodic comparison then copies the slots.
 const WITHIN: Duration = Duration::from_secs(3);
+/// The same for data that a failover may be waiting for.
+const WITHIN_IF_CONSISTENT: Duration = Duration::from_secs(1);
 
 impl Instance {
     /// Returns whether there are copies to place. The configuration must have been written.
     pub(crate) async fn stage_missing_slots(&self, conf: &ServerConf) -> bool {
+        // Nothing would advance a copy in a standby cluster.
         let is_staged = !self.copies().lock().staged.is_empty();
-        let Some(upstream) = conf.upstream.as_ref().filter(|it| !it.outside && !is_staged) else {
+        let Some(upstream) = conf
+            .upstream
+            .as_ref()
+            .filter(|it| !it.outside && !is_staged && !conf.standby_cluster)
+        else {
             return false;
         };
-        if let Ok(Err(error)) = tokio::time::timeout(WITHIN, self.stage_all(upstream)).await {
+        let is_new = self.data_dir().join("backup_label").exists();
+        let within = if is_new { WITHIN } else { WITHIN_IF_CONSISTENT };
+        if let Ok(Err(error)) = tokio::time::timeout(within, self.stage_all(upstream)).await {
             tracing::debug!(%error, "could not copy the logical replication slots before the start");
         }
         !self.copies().lock().staged.is_empty()
