@@ -362,8 +362,9 @@ impl ClusterState {
                         format!("writes were unavailable for {pause} ms{more}"),
                     );
                 }
+                let keeps_abort = self.has_lasting_abort();
                 let upgrade = self.upgrade_of(id)?;
-                if *order_dropped {
+                if *order_dropped && !keeps_abort {
                     upgrade.order = None;
                 }
                 upgrade.pause_ms = pause_ms.or(upgrade.pause_ms);
@@ -427,6 +428,16 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    /// Whether an abort is pending, which the result of a step that was already running must not clear. Agents of lower
+    /// levels do clear it, and every node must reach the same state.
+    fn has_lasting_abort(&self) -> bool {
+        self.level >= super::UPGRADE_GATE_LEVEL
+            && self
+                .upgrade
+                .as_ref()
+                .is_some_and(|it| it.order == Some(UpgradeOrder::Abort))
+    }
+
     fn reach(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
         let upgrade = self.upgrade_of(id)?;
         if !upgrade.may_reach(phase) {
@@ -443,6 +454,7 @@ impl ClusterState {
     /// Nobody asks here whether that phase may follow.
     pub(super) fn enter(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
         let refused_now = self.clients.refused.clone();
+        let keeps_abort = self.has_lasting_abort();
         let upgrade = self.upgrade_of(id)?;
         let served = upgrade.new_side().refused.is_none();
         let before = std::mem::replace(&mut upgrade.phase, phase);
@@ -457,6 +469,7 @@ impl ClusterState {
         }
         match phase {
             UpgradePhase::CuttingOver | UpgradePhase::RollingBack => upgrade.pause_ms = None,
+            UpgradePhase::Copying | UpgradePhase::Following if keeps_abort => {}
             _ => upgrade.order = None,
         }
         // Of a step that is undone its reason is kept.

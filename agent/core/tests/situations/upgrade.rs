@@ -256,3 +256,31 @@ fn one_that_was_given_up_is_remembered_for_those_who_were_away() {
         (None, vec![request("u")])
     );
 }
+
+#[test]
+fn an_abort_survives_the_steps_that_were_already_running() {
+    let mut state = at_work();
+    state.level = agent_core::cluster::FEATURE_LEVEL;
+    let abort = UpgradeAct::Order {
+        order: UpgradeOrder::Abort,
+    };
+    state.apply(&upgrade(abort)).expect("accepted");
+    for phase in [
+        UpgradePhase::Copying,
+        UpgradePhase::Following,
+        UpgradePhase::Copying,
+    ] {
+        state.apply(&reach(&state, phase)).expect("accepted");
+    }
+    let failed_cutover = UpgradeAct::Note {
+        id: request("u"),
+        text: "could not start the cutover".to_owned(),
+        order_dropped: true,
+        pause_ms: None,
+    };
+    state.apply(&upgrade(failed_cutover)).expect("accepted");
+    assert_eq!(of(&state).order, Some(UpgradeOrder::Abort));
+    state
+        .apply(&reach(&state, UpgradePhase::Aborting))
+        .expect("accepted");
+}
