@@ -198,3 +198,22 @@ async fn data_that_still_needs_wal_starts_after_an_aborted_in_place_restore() ->
     cluster.pgctl_ok(&["restore", "--abort", "--yes"]).await?;
     scene.end().await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_delayed_standby_catches_up_when_its_tag_is_removed() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut scene = Scene::start(&lab, "delayed", |cluster| cluster.timing("default")).await?;
+    let (cluster, name) = (&mut scene.cluster, scene.others[1].clone());
+    let standby = cluster.node(&name).pg_address()?;
+    cluster.pgctl_ok(&["member", "tag", &name, "delay=1h"]).await?;
+    let waits = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'";
+    until_value(standby, waits, "RecoveryApplyDelay").await?;
+    cluster.node_mut(&name).power_off()?;
+    cluster.node_mut(&name).start().await?;
+    until_value(standby, waits, "RecoveryApplyDelay").await?;
+    cluster
+        .pgctl_ok(&["member", "tag", &name, "--unset", "delay"])
+        .await?;
+    until_value(standby, "SHOW recovery_min_apply_delay", "0").await?;
+    scene.end().await.map(drop)
+}

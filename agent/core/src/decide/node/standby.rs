@@ -394,6 +394,9 @@ fn help(view: &NodeView<'_>, holder: NodeId, waited: Duration, rule: &str) -> Op
 /// A server that admits nobody yet, or does not know yet where its WAL ends, is replaying. It may lack WAL for that.
 fn come_up(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
     const RULE: &str = "server-replays";
+    if let Some(conf) = with_shorter_delay(view).filter(|_| !pledged) {
+        return Decision::act("shorten-the-delay", NodeAction::Configure { conf, lineage: None });
+    }
     let Some(found) = &view.pg.not_streaming else {
         let starting = Decision::rest("server-starting");
         if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
@@ -434,6 +437,23 @@ fn come_up(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeA
         // What it told when it pledged has to stay true.
         Some(help) if help.actions.is_empty() || !pledged => help.because(told),
         _ => Decision::wait(RULE, told),
+    }
+}
+
+/// A delayed standby counts as starting until it has replayed its local WAL, so a change of the delay cannot wait for that.
+fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
+    let alone = view.alone();
+    let waits_for = view
+        .pg
+        .not_streaming
+        .as_ref()
+        .and_then(|it| it.replay_waits.as_deref());
+    match &view.conf {
+        Some(conf) => (conf.apply_delay_ms > alone.apply_delay_ms).then(|| Conf {
+            apply_delay_ms: alone.apply_delay_ms,
+            ..conf.clone()
+        }),
+        None => (alone.apply_delay_ms == 0 && waits_for == Some("RecoveryApplyDelay")).then_some(alone),
     }
 }
 
