@@ -154,6 +154,7 @@ async fn a_logical_consumer_that_was_ahead_of_the_standbys_skips_no_new_commit()
     const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "ahead")
+        .timing("default")
         .parameter("wal_level", "logical")
         .build()?;
     let (_, primary) = with_goods(&mut cluster).await?;
@@ -168,9 +169,13 @@ async fn a_logical_consumer_that_was_ahead_of_the_standbys_skips_no_new_commit()
     cluster.wait_all_in_sync(RECOVERY).await?;
     // Where a consumer would resume that had received a megabyte more than the standbys.
     let resumes = sql::value(primary, "SELECT pg_current_wal_lsn() + 1000000").await?;
-    cluster.pgctl_ok(&["failover", "--to", "n2", "--yes"]).await?;
+    cluster.node_mut("n1").power_off()?;
+    let promoted = cluster.wait_for_primary(RECOVERY).await?;
     let beyond = format!("SELECT pg_current_wal_insert_lsn() > '{resumes}'");
-    assert_eq!(sql::value(cluster.node("n2").pg_address()?, &beyond).await?, "t");
+    assert_eq!(
+        sql::value(cluster.node(&promoted).pg_address()?, &beyond).await?,
+        "t"
+    );
     Ok(())
 }
 
