@@ -112,8 +112,8 @@ struct Told {
 }
 
 impl Hooks {
-    /// Runs `hooks` on a task of its own, for as long as somebody may tell them something. `report` gets the
-    /// failure, if any, of each event's hooks.
+    /// Runs `hooks` on a separate task until every clone is dropped. `report` gets the failure, if any, of each
+    /// event's hooks.
     #[must_use]
     pub fn start(
         hooks: Vec<Hook>,
