@@ -122,3 +122,29 @@ fn what_a_clean_shutdown_leaves_may_finish() {
         drop(standby);
     });
 }
+
+#[test]
+fn a_server_in_a_directory_with_a_reused_inode_is_not_killed() {
+    crate::bench::on_each_version(|bench| async move {
+        let node = bench.primary("n1", 2).await;
+        let pid = node.pg.postmaster().borrow().expect("a server");
+        // Which inode a file system reuses cannot be controlled. So record a dead server of another node whose deleted
+        // directory had this inode.
+        let file = std::fs::read(node.config.state_dir.join("server-identity.json")).unwrap();
+        let agent_ports::sealed::Sealed::Whole(text) = agent_ports::sealed::open(&file) else {
+            panic!("the identity file is damaged");
+        };
+        let mut record: serde_json::Value = serde_json::from_str(text).unwrap();
+        let server = &mut record["servers"][0];
+        server["started"] = 1.into();
+        server["group"] = serde_json::Value::Null;
+        server["folder"]["birth"] = serde_json::json!({ "secs": 1, "nanos": 0 });
+        let other = tempfile::tempdir().unwrap();
+        let sealed = agent_ports::sealed::seal(&record.to_string());
+        std::fs::write(other.path().join("server-identity.json"), sealed).unwrap();
+
+        let guard = TreeKiller::of("other", "n1", &other.path().join("deleted"), other.path());
+        assert_eq!(fence(guard).await.unwrap(), 0);
+        assert!(alive(pid));
+    });
+}

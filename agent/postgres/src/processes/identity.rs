@@ -2,7 +2,7 @@
 //!
 //! The place of the data directory is no identity: it can be renamed under a running server, and another one can take
 //! its place. The folder itself is one. PostgreSQL's processes never leave it, so its number is not given to another
-//! one before the last of them has ended.
+//! one before the last of them has ended. After that, the birth time tells the two apart.
 
 use crate::processes::cgroup::Cgroup;
 use crate::processes::proc_table::{FolderId, Process};

@@ -6,12 +6,17 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// A folder's identity, which a rename, a symbolic link or another mount of it does not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FolderId {
     device: u64,
     inode: u64,
+    /// Distinguishes a later directory that reuses the inode number. `None` if the file system keeps no birth time, or
+    /// if an agent up to 0.3.0 recorded the identity.
+    #[serde(default)]
+    birth: Option<Duration>,
 }
 
 impl FolderId {
@@ -24,7 +29,21 @@ impl FolderId {
         Ok(FolderId {
             device: metadata.dev(),
             inode: metadata.ino(),
+            birth: metadata
+                .created()
+                .ok()
+                .and_then(|time| time.duration_since(UNIX_EPOCH).ok()),
         })
+    }
+
+    /// Whether both can be the same directory. An unknown birth time matches, because missing a server process would
+    /// produce a false fence receipt.
+    pub fn matches(&self, other: &FolderId) -> bool {
+        (self.device, self.inode) == (other.device, other.inode)
+            && self
+                .birth
+                .zip(other.birth)
+                .is_none_or(|(ours, theirs)| ours == theirs)
     }
 }
 
@@ -76,7 +95,7 @@ pub fn at_work_in(folders: &[FolderId]) -> io::Result<Vec<Process>> {
 /// operator's shell in the same folder is none.
 fn works_in(pid: i32, folders: &[FolderId]) -> io::Result<bool> {
     match FolderId::look_up(Path::new(&format!("/proc/{pid}/cwd"))) {
-        Ok(folder) => Ok(folders.contains(&folder) && runs_postgres(pid)),
+        Ok(folder) => Ok(folders.iter().any(|known| known.matches(&folder)) && runs_postgres(pid)),
         // It has ended, or belongs to the kernel; or to somebody whose server this could not be.
         Err(error)
             if matches!(
@@ -278,6 +297,21 @@ mod tests {
         let folder = FolderId::of(&std::env::current_dir().expect("a folder")).expect("its identity");
         assert!(!own.serves(folder));
         assert!(own.still_alive());
+    }
+
+    #[test]
+    fn a_directory_that_reuses_an_inode_is_a_different_one() {
+        let born_at = |seconds: Option<u64>| FolderId {
+            device: 1,
+            inode: 2,
+            birth: seconds.map(Duration::from_secs),
+        };
+        assert!(born_at(Some(5)).matches(&born_at(Some(5))));
+        assert!(!born_at(Some(5)).matches(&born_at(Some(6))));
+        let released: FolderId =
+            serde_json::from_str(r#"{"device":1,"inode":2}"#).expect("the format of 0.3.0");
+        assert!(released.matches(&born_at(Some(6))));
+        assert!(!released.matches(&FolderId { inode: 3, ..released }));
     }
 
     const LINE: &str = "4242 (a) b (c) S 17 4242 4242 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 1 0 98765 1 1 1";

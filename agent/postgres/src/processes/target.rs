@@ -95,7 +95,7 @@ impl KillTarget {
         let before = known.servers.clone().unwrap_or_default();
         let mut servers: Vec<ServerId> = before
             .into_iter()
-            .filter(|other| !alone && other.folder != folder)
+            .filter(|other| !alone && !other.folder.matches(&folder))
             .collect();
         servers.push(server);
         known.servers = Some(servers.clone());
