@@ -156,6 +156,9 @@ impl<C: HouseTypes> RaftStateMachine<C> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + Send,
     {
+        // The agent acts on each published state. If the commit index were not durable yet, the next agent could start
+        // from an older state and undo those actions, for example by disabling synchronous replication.
+        self.snapshots.disk.flush().await?;
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             let answer = match entry.payload {

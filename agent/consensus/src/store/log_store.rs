@@ -77,6 +77,8 @@ impl LogStore {
             file.cut(sound as u64)
                 .map_err(failed("could not truncate an incomplete record in", &log))?;
         }
+        // The previous agent may have been killed between a write and its fsync. This agent acts on what it has read.
+        file.sync().map_err(failed("could not fsync", &log))?;
 
         let content = Arc::new(Mutex::new(content));
         let health = Arc::new(DiskHealth::default());
@@ -121,7 +123,7 @@ impl LogStore {
     /// # Errors
     /// A write has failed, or the store is closed.
     pub async fn flush(&self) -> io::Result<()> {
-        self.write(Vec::new()).await
+        self.jobs.flush().await
     }
 
     async fn write(&self, records: Vec<proto::peer::Record>) -> io::Result<()> {
@@ -184,6 +186,12 @@ impl<C: HouseTypes> RaftLogStorage<C> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         lock(&self.content).committed = committed;
+        // The record is queued behind the entries that it covers. The state machine waits for it instead of Raft's
+        // core, which must keep responding while the disk stalls.
+        self.jobs.send(Task::Write {
+            records: committed.iter().map(content::committed_record).collect(),
+            done: Box::new(drop),
+        });
         Ok(())
     }
 

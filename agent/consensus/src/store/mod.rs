@@ -12,6 +12,7 @@
 //! * **S-4** After a failed write or `fdatasync` the store is dead until the agent restarts: the kernel may have
 //!   dropped the very pages whose writing failed, and would call a second `fdatasync` a success.
 //! * **S-5** Whole files are replaced by writing another, syncing it, renaming it and syncing the directory.
+//! * **S-6** The commit index is durable before its entries are applied, so a restart never returns to an older state.
 //!
 //! All writing happens on one thread of its own, in order; nothing else in the agent waits for a disk because of it.
 

@@ -61,7 +61,8 @@ async fn purge(store: &mut LogStore, upto: LogId) -> io::Result<()> {
 async fn save_committed(store: &mut LogStore, id: LogId) {
     RaftLogStorage::<RaftTypes>::save_committed(store, Some(id))
         .await
-        .expect("memory only");
+        .expect("queued");
+    store.flush().await.expect("flush");
 }
 
 struct InTempDir;
@@ -317,7 +318,7 @@ async fn history() -> Vec<(Vec<u8>, LogContent)> {
     let memory = Memory::default();
     let mut store = memory.open().expect("opens");
     let mut steps = vec![(memory.log(), store.content())];
-    for step in 0..6 {
+    for step in 0..7 {
         match step {
             0 => save_vote(&mut store, vote(1)).await.expect("vote"),
             1 => append(&mut store, vec![note(1, 0), note(1, 1), note(1, 2)])
@@ -328,14 +329,40 @@ async fn history() -> Vec<(Vec<u8>, LogContent)> {
             4 => append(&mut store, vec![note(2, 2), note(2, 3)])
                 .await
                 .expect("append"),
-            _ => {
-                save_committed(&mut store, log_id(2, 2)).await;
-                append(&mut store, vec![note(2, 4)]).await.expect("append");
-            }
+            5 => save_committed(&mut store, log_id(2, 2)).await,
+            _ => append(&mut store, vec![note(2, 4)]).await.expect("append"),
         }
         steps.push((memory.log(), store.content()));
     }
     steps
+}
+
+#[tokio::test]
+async fn the_commit_index_is_durable_before_an_entry_is_applied() {
+    let memory = Memory::default();
+    let mut store = memory.open().expect("opens");
+    let (mut machine, view) = StateMachine::new(None, store.jobs()).expect("empty");
+    append(&mut store, vec![note(1, 0), note(1, 1)])
+        .await
+        .expect("append");
+    let committed = Some(log_id(1, 1));
+    let saved = RaftLogStorage::<RaftTypes>::save_committed(&mut store, committed);
+    saved.await.expect("queued");
+    let entries = futures::stream::iter([note(1, 0), note(1, 1)].map(|entry| Ok((entry, None))));
+    let applied = openraft::storage::RaftStateMachine::<RaftTypes>::apply(&mut machine, entries);
+    applied.await.expect("apply");
+    assert_eq!(view.applied_index(), 1);
+    let restarted = memory.after_a_crash().open().expect("opens");
+    assert_eq!(restarted.content().committed, committed);
+}
+
+#[tokio::test]
+async fn records_that_a_killed_agent_did_not_fsync_are_durable_once_read() {
+    let (log, content) = history().await.pop().expect("steps");
+    let memory = Memory::with_log(&log);
+    memory.0.lock().expect("no panic").durable = HEADER_LEN;
+    memory.open().expect("opens");
+    assert_eq!(memory.after_a_crash().open().expect("opens").content(), content);
 }
 
 #[tokio::test]
@@ -442,8 +469,8 @@ async fn whichever_call_fails_the_store_dies_and_a_restart_finds_all_that_was_ac
     run_until_failure(&counting).await;
     let calls = counting.calls();
     assert!(calls > 60, "{calls}");
-    // The first call creates the file: without it there is no store.
-    for fail_at in 2..=calls {
+    // The first two calls create and fsync the file: without them there is no store.
+    for fail_at in 3..=calls {
         for kind in [io::ErrorKind::StorageFull, io::ErrorKind::Other] {
             let memory = Memory::default();
             memory.0.lock().expect("no panic").fail_at = Some((fail_at, kind));

@@ -1,6 +1,6 @@
 //! The one writer: takes jobs in order, makes them durable, and only then says so.
 
-use super::content::{self, LogContent, committed_record};
+use super::content::{self, LogContent};
 use super::directory::{AppendFile, Directory};
 use super::frame;
 use super::{LOG_FILE, SNAPSHOT_FILE, snapshot_file};
@@ -61,6 +61,15 @@ impl DiskJobs {
         self.send(task(Box::new(move |outcome| drop(tx.send(outcome)))));
         rx.await
             .unwrap_or_else(|_| Err(io::Error::other("the Raft store's writer thread exited")))
+    }
+
+    /// Waits until everything that was queued earlier is durable.
+    ///
+    /// # Errors
+    /// A write has failed, or the store is closed.
+    pub async fn flush(&self) -> io::Result<()> {
+        let records = Vec::new();
+        self.perform(|done| Task::Write { records, done }).await
     }
 
     /// Keeps `snapshot` on disk, unless a newer one is there.
@@ -151,8 +160,6 @@ pub struct DiskWorker {
     content: Arc<Mutex<LogContent>>,
     /// What the newest snapshot on disk covers.
     snapshot: Option<LogId>,
-    /// The committed index that is on disk.
-    committed: Option<LogId>,
     health: Arc<DiskHealth>,
     jobs: mpsc::UnboundedReceiver<Job>,
 }
@@ -169,7 +176,6 @@ impl DiskWorker {
         health: Arc<DiskHealth>,
     ) -> (DiskJobs, DiskWorker) {
         let (tx, jobs) = mpsc::unbounded_channel();
-        let committed = lock(&content).committed;
         (
             DiskJobs(tx),
             DiskWorker {
@@ -177,7 +183,6 @@ impl DiskWorker {
                 file,
                 content,
                 snapshot,
-                committed,
                 health,
                 jobs,
             },
@@ -236,9 +241,6 @@ impl DiskWorker {
                 }
                 Task::Close { done } => {
                     self.flush(&mut records, &mut waiting);
-                    if self.health.failure().is_none() && lock(&self.content).committed != self.committed {
-                        self.attempt(Box::new(drop), |worker| worker.append(Vec::new()));
-                    }
                     self.close();
                     done(Ok(()));
                     return false;
@@ -270,6 +272,10 @@ impl DiskWorker {
                 });
             }
         });
+        // A bare flush writes nothing, and must not count as a fast write in the statistics.
+        if records.is_empty() && self.health.failure().is_none() {
+            return all(Ok(()));
+        }
         self.attempt(all, |worker| worker.append(records));
     }
 
@@ -298,21 +304,11 @@ impl DiskWorker {
         done(outcome);
     }
 
-    fn append(&mut self, mut records: Vec<peer::Record>) -> io::Result<()> {
-        // The committed index needs no write of its own: it is only a head start for the next start.
-        let committed = lock(&self.content).committed;
-        if committed != self.committed {
-            records.extend(committed.as_ref().map(committed_record));
-        }
-        if records.is_empty() {
-            return Ok(());
-        }
+    fn append(&mut self, records: Vec<peer::Record>) -> io::Result<()> {
         let contents = peer::Batch { records }.encode_to_vec();
         let frame = frame::frame(&contents).ok_or_else(|| too_long(contents.len()))?;
         self.file.append(&frame)?;
-        self.file.sync()?;
-        self.committed = committed;
-        Ok(())
+        self.file.sync()
     }
 
     fn compact(&mut self) -> io::Result<()> {
@@ -324,7 +320,6 @@ impl DiskWorker {
         }
         self.directory.replace(LOG_FILE, &bytes)?;
         self.file = self.directory.open_to_append(LOG_FILE)?;
-        self.committed = content.committed;
         Ok(())
     }
 

@@ -30,10 +30,13 @@ impl World {
         let reading = self.reading(node);
         let now = self.nodes[node].clock.mono(self.now);
         let last = self.raft.last_index();
-        // The log keeps what was committed before it is applied. A host that lost its memory may have lost that note.
+        // The commit index is durable before an entry is applied. Agents up to 0.3.0 saved it only with the next entry,
+        // so the decisions for a stopped server must still tolerate an older state.
         let floor = self.nodes[node].applied_floor.min(last);
         let lost = if self.nodes[node].server.run == Run::Down {
             self.rng.index(6)
+        } else if self.mutant == Some(Mutant::CommitIndexSavedLate) {
+            self.rng.index(3)
         } else {
             0
         };

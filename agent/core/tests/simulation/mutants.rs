@@ -61,6 +61,8 @@ pub enum Mutant {
     WhateverIsThereIsPromoted,
     /// A grant that an agent does not know of yet is none.
     StrayedByAnOldState,
+    /// An agent restarts with an older state than it has applied, while its server keeps running.
+    CommitIndexSavedLate,
 }
 
 impl Mutant {
@@ -77,7 +79,7 @@ impl Mutant {
 
     /// Those that must be caught by trouble that leaves disks, timelines and addresses alone. They meet no other: it would
     /// only make what shows them rarer.
-    pub const PLAIN: [Mutant; 30] = [
+    pub const PLAIN: [Mutant; 31] = [
         Mutant::PromiseAsShortAsLease,
         Mutant::PromiseTakenBack,
         Mutant::DeadlineFromTheAnswer,
@@ -108,6 +110,7 @@ impl Mutant {
         Mutant::GuardSleeps,
         Mutant::ThawedByAProbe,
         Mutant::FailedFreezeIgnored,
+        Mutant::CommitIndexSavedLate,
     ];
 
     /// Those that must be caught where what evidence rests on is lost or changed.
