@@ -3,6 +3,7 @@
 mod fences;
 mod health;
 mod major_upgrade;
+mod sightings;
 mod state_dir;
 
 use crate::config::{NodeConfig, Postgres};
@@ -60,6 +61,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
     let ends_with = major_upgrade::ends_with(file);
     let config = &file.config;
     state_dir::create(&config.node.state_dir)?;
+    state_dir::check_complete(&config.node.state_dir)?;
     let incarnation = incarnation::next(&config.node.state_dir).with_context(|| {
         format!(
             "could not update the incarnation file in directory \"{}\"",
@@ -204,12 +206,15 @@ impl Agent<'_> {
         });
         endpoints::publish(self.config);
         notify::ready("waiting for the cluster");
-        let consensus = tokio::select! {
-            joined = room.join_or_found() => joined?,
+        let join = async {
+            room.reject_if_clone(self.incarnation).await?;
+            anyhow::Ok(room.join_or_found().await?)
+        };
+        let handle = tokio::select! {
+            joined = join => joined?,
             never = notify::keep_alive_without_a_cluster() => match never {},
             _ = stop.wait_for(|stop| *stop) => return Ok(()),
         };
-        let handle = consensus;
         let consensus: Arc<dyn Consensus> = Arc::new(handle.clone());
         tracing::info!(node = %consensus.node_id(), incarnation = self.incarnation, "node is a member of the cluster");
         let archive =
@@ -232,6 +237,7 @@ impl Agent<'_> {
         );
         // Set once, here.
         let _ = running.node.set(node.clone());
+        handle.share_sightings(sightings::source(&node));
         let told = restores
             .as_ref()
             .map(|archive| archive.take_duties(&node.consensus, self.incarnation, &node.meters));
@@ -285,6 +291,7 @@ impl Agent<'_> {
         let ended = tokio::select! {
             _ = stop.wait_for(|stop| *stop) => Ok(()),
             failed = consensus_failed(&node) => Err(failed),
+            displaced = handle.displaced(self.incarnation) => Err(displaced.into()),
             Some(ended) = tasks.join_next() => match ended {
                 Ok(Ok(())) if *stopping.borrow() => Ok(()),
                 Ok(Ok(())) => Err(ended_without_a_word(&node).await),
@@ -545,10 +552,11 @@ impl Agent<'_> {
         if let Some(instance) = instance {
             let (node, mut stop) = (node.clone(), stop.clone());
             run_task(tasks, async move {
-                // The passwords of the server's roles are in the replicated state.
+                // A node that rejoins after losing its state directory replays the log from the start. It must not act
+                // on the states from before its new ID was assigned.
                 let mut states = node.consensus.watch();
                 let state = tokio::select! {
-                    state = states.wait_for(|state| !state.cluster_id.is_empty()) => state.ok().map(|s| s.clone()),
+                    state = states.wait_for(|state| state.next_node > node.id().0) => state.ok().map(|s| s.clone()),
                     _ = stop.wait_for(|stop| *stop) => None,
                 };
                 if let Some(state) = state {

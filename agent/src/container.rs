@@ -2,7 +2,7 @@
 //! tells the agent when the whole machine is about to stop.
 
 use crate::config::ConfigError;
-use agent_consensus::TooOld;
+use agent_consensus::{CloneError, TooOld};
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -54,7 +54,9 @@ pub fn supervise() -> io::Result<u8> {
                     continue;
                 }
             };
-            if is_stopping || [ConfigError::EXIT_CODE, TooOld::EXIT_CODE].contains(&code) {
+            if is_stopping
+                || [ConfigError::EXIT_CODE, TooOld::EXIT_CODE, CloneError::EXIT_CODE].contains(&code)
+            {
                 return Ok(code);
             }
             std::thread::sleep(RESTART_AFTER);

@@ -5,8 +5,8 @@ use agent::guard_command::GuardArguments;
 use agent::server_config::server_config;
 use agent::upgrade::{Beside, NodeFile, Replaced, retire_old_server};
 use agent::{app, container, credentials, telemetry};
-use agent_consensus::TooOld;
 use agent_consensus::store::OpenError;
+use agent_consensus::{CloneError, TooOld};
 use agent_postgres::refused_settings;
 use clap::{Parser, Subcommand};
 use std::io::{ErrorKind, Write};
@@ -185,6 +185,9 @@ fn print(text: &str) -> ExitCode {
 
 /// The unit starts the agent again after every end but that of one that has to be replaced first.
 fn exit_code(error: &anyhow::Error) -> ExitCode {
+    if let Some(CloneError::Refused { .. }) = error.downcast_ref() {
+        return ExitCode::from(CloneError::EXIT_CODE);
+    }
     let opened = error.downcast_ref::<OpenError>();
     let unreadable = matches!(opened, Some(OpenError::TooOld { .. } | OpenError::Newer { .. }));
     match unreadable || error.is::<TooOld>() {

@@ -1,8 +1,10 @@
 //! The port [`Consensus`] of this node: proposing through whichever node leads.
 
 use super::channels::CallError;
+use super::clone_check::{self, CloneError, SightingSource};
 use super::node::{Node, Refusal};
 use super::rpc::{Change, address_of, perform_here};
+use super::startup::Room;
 use super::store::DiskJobs;
 use super::supervisor::RaftHealth;
 use super::too_old::TooOld;
@@ -36,6 +38,7 @@ const AGAIN: Duration = Duration::from_millis(20);
 /// Consensus as the rest of the agent uses it. Clones share it.
 #[derive(Clone)]
 pub struct ConsensusHandle {
+    room: Arc<Room>,
     node: Arc<Node>,
     disk: DiskJobs,
     health: watch::Receiver<RaftHealth>,
@@ -43,11 +46,27 @@ pub struct ConsensusHandle {
 
 impl ConsensusHandle {
     pub(super) fn new(
+        room: Arc<Room>,
         node: Arc<Node>,
         disk: DiskJobs,
         health: watch::Receiver<RaftHealth>,
     ) -> ConsensusHandle {
-        ConsensusHandle { node, disk, health }
+        ConsensusHandle {
+            room,
+            node,
+            disk,
+            health,
+        }
+    }
+
+    /// Sets the observations that this agent offers for the clone checks of others. Only the first call has an effect.
+    pub fn share_sightings(&self, source: SightingSource) {
+        self.node.sightings.get_or_init(|| source);
+    }
+
+    /// Completes if a copy of this node's state directory has taken its place in the cluster. The agent must then exit.
+    pub async fn displaced(&self, incarnation: u64) -> CloneError {
+        clone_check::watch(&self.room, &self.node, incarnation).await
     }
 
     /// Whether Raft works on this node. [`RaftHealth::Stopped`] is a reason to fence.

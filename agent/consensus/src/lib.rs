@@ -15,12 +15,14 @@
 //! * **C-6** A Raft core that has stopped or does not answer is reported, never mistaken for a quiet one
 //!   (`supervisor.rs`).
 //! * **C-7** An agent that is sent, or finds on its disk, what only newer ones understand says so and ends (`too_old.rs`).
+//! * **C-8** A copy of a state directory does not join the cluster next to its original (`clone_check`).
 //!
 //! Where to begin: [`ConsensusRoom`] (`startup.rs`), then [`ConsensusHandle`] (`handle.rs`).
 
 mod admission;
 mod bootstrap;
 mod channels;
+mod clone_check;
 mod config;
 mod handle;
 mod identity;
@@ -40,6 +42,7 @@ pub mod types;
 mod wire;
 
 pub use channels::{CallError, MESSAGE_MAX, PeerChannels};
+pub use clone_check::{CloneError, SightingSource};
 pub use config::{InitialMember, RaftTiming, StartConfig};
 pub use handle::ConsensusHandle;
 pub use identity::{IDENTITY_FILE, Identity, IdentityError};

@@ -1,6 +1,7 @@
 //! Raft at work on this node: proposing here, and knowing whether this node leads.
 
 use super::channels::PeerChannels;
+use super::clone_check::SightingSource;
 use super::identity::Identity;
 use super::state_machine::StateView;
 use super::store::DiskHealth;
@@ -39,6 +40,9 @@ pub(super) struct Node {
     pub too_old: OnceLock<TooOld>,
     /// The agent has asked Raft to stop, so its exit is not an error.
     pub shutting_down: AtomicBool,
+    /// When a Raft leader last sent entries or a heartbeat.
+    pub last_append: tokio::sync::watch::Sender<Option<std::time::Instant>>,
+    pub sightings: OnceLock<SightingSource>,
 }
 
 /// One run of Raft. A change of its timing starts another.
@@ -129,6 +133,13 @@ impl Node {
             && metrics
                 .last_applied
                 .is_some_and(|applied| applied.leader_id == metrics.vote.leader_id)
+    }
+
+    /// Whether this node leads or has recently heard from a leader. [`Node::raft_leader`] can name a dead one.
+    pub fn is_in_contact(&self) -> bool {
+        const RECENT: Duration = Duration::from_secs(3);
+        let last_append = *self.last_append.borrow();
+        self.leads() || last_append.is_some_and(|at| at.elapsed() < RECENT)
     }
 
     /// Whether this node is the only voter: then nobody answers it, and nobody has to.

@@ -14,7 +14,6 @@ use super::store::{LogContent, LogStore};
 use super::types::{Payload, Raft};
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
-use agent_core::timing::Timing;
 use openraft::ServerState;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,8 +27,9 @@ const SETTLE: Duration = Duration::from_secs(2);
 const LEADER_SETTLE: Duration = Duration::from_secs(3);
 const TRANSFER: Duration = Duration::from_secs(1);
 
-/// The latest lease timing in the snapshot and the log, or `None` on a node that has received neither.
-pub(super) fn stored_lease(snapshot: &StateView, log: &LogContent) -> Option<Timing> {
+/// The state after the snapshot and the whole log, or `None` on a node that has received neither. It may include
+/// uncommitted entries.
+pub(super) fn stored_state(snapshot: &StateView, log: &LogContent) -> Option<ClusterState> {
     let mut state = ClusterState::clone(&snapshot.state());
     let mut known = snapshot.applied_index() > 0;
     for (_, entry) in log.entries.range(snapshot.applied_index() + 1..) {
@@ -37,7 +37,7 @@ pub(super) fn stored_lease(snapshot: &StateView, log: &LogContent) -> Option<Tim
             known |= state.apply(&proposal.0).is_ok();
         }
     }
-    known.then_some(state.settings.timing)
+    known.then_some(state)
 }
 
 /// What it takes to start Raft on this node.

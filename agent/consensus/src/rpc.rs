@@ -1,6 +1,7 @@
 //! The answers to other agents, apart from the gRPC service that carries them.
 
 use super::admission;
+use super::clone_check;
 use super::identity::{FORMAT, Identity, IdentityError};
 use super::membership;
 use super::node::{Node, Refusal};
@@ -59,6 +60,7 @@ impl RaftRpc {
             );
         }
         let identity = room.card.get();
+        let node = room.node();
         peer::HelloReply {
             cluster_name: room.config.cluster_name.clone(),
             cluster_id: identity
@@ -79,6 +81,9 @@ impl RaftRpc {
                 .collect(),
             start_id: room.config.start_id,
             member: wire::to_json(&room.config.member),
+            raft_running: node.is_some(),
+            has_leader: node.as_ref().is_some_and(|node| node.is_in_contact()),
+            sightings: node.as_deref().map(clone_check::sightings).unwrap_or_default(),
         }
     }
 
@@ -194,6 +199,7 @@ impl RaftRpc {
     /// The message is not for this node or cannot be read, or Raft does not run here.
     pub async fn handle_append(&self, request: peer::AppendRequest) -> Result<peer::AppendReply, Status> {
         let node = self.receive(request.route.as_ref())?;
+        node.last_append.send_replace(Some(std::time::Instant::now()));
         let vote = wire::vote_in(wire::required(request.vote, "vote")?)?;
         let entries: Result<Vec<_>, WireError> = request.entries.into_iter().map(wire::entry_in).collect();
         let rpc = AppendEntriesRequest {

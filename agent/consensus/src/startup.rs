@@ -2,6 +2,7 @@
 
 use super::bootstrap;
 use super::channels::PeerChannels;
+use super::clone_check::{self, CloneError};
 use super::config::{InitialMember, RaftTiming, StartConfig};
 use super::handle::ConsensusHandle;
 use super::identity::{self, Identity, IdentityCard, IdentityError};
@@ -147,6 +148,20 @@ impl ConsensusRoom {
         self.room.waiting_for.subscribe()
     }
 
+    /// Waits until no other agent can be using this node's identity. Call it while [`ConsensusRoom::rpc`] is served,
+    /// and before [`ConsensusRoom::join_or_found`].
+    ///
+    /// # Errors
+    /// The state directory is a copy, or its location record cannot be read or written.
+    pub async fn reject_if_clone(&self, incarnation: u64) -> Result<(), CloneError> {
+        let reporter = tokio::spawn(say_what_is_waited_for(self.room.waiting_for.subscribe()));
+        let _reporter = AbortOnDrop(reporter.abort_handle());
+        let log = self.store.content();
+        let state = raft_timing::stored_state(&self.view, &log).unwrap_or_default();
+        let last_index = log.last().map_or(0, |id| id.index).max(self.view.applied_index());
+        clone_check::verify(&self.room, &state, last_index, incarnation).await
+    }
+
     /// Waits until this node belongs to a cluster, if need be by founding one with the others, and starts Raft. May be
     /// dropped while it waits.
     ///
@@ -157,7 +172,8 @@ impl ConsensusRoom {
         let _reporter = AbortOnDrop(reporter.abort_handle());
 
         let identity = join::obtain_identity(&self.room).await?;
-        let lease = raft_timing::stored_lease(&self.view, &self.store.content());
+        let stored = raft_timing::stored_state(&self.view, &self.store.content());
+        let lease = stored.map(|state| state.settings.timing);
         let implied = RaftTiming::for_lease(&lease.unwrap_or(self.room.config.settings.timing));
         let timing = self.room.config.timing.unwrap_or(implied);
         // The first write of all is the founding membership, so an empty log says that there is a cluster to be made.
@@ -198,6 +214,8 @@ impl ConsensusRoom {
             membership: Mutex::new(()),
             too_old: OnceLock::new(),
             shutting_down: AtomicBool::new(false),
+            last_append: watch::Sender::new(None),
+            sightings: OnceLock::new(),
         });
         let node = Arc::clone(self.room.node.get_or_init(|| node));
         if to_be_founded {
@@ -206,7 +224,7 @@ impl ConsensusRoom {
         let (health, watch) = watch::channel(RaftHealth::Running);
         tokio::spawn(membership::keep_in_step(Arc::clone(&node)));
         tokio::spawn(supervisor::supervise(Arc::clone(&node), timing, health));
-        Ok(ConsensusHandle::new(node, jobs, watch))
+        Ok(ConsensusHandle::new(self.room, node, jobs, watch))
     }
 }
 

@@ -1,5 +1,6 @@
-//! Creates the state directory, for the agent's account only.
+//! Creates the state directory, for the agent's account only, and checks that it is complete.
 
+use agent_consensus::IDENTITY_FILE;
 use anyhow::Context;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -15,4 +16,41 @@ pub(super) fn create(path: &Path) -> anyhow::Result<()> {
                 path.display()
             )
         })
+}
+
+/// Fails if a member has lost a file that every agent writes before it joins. Starting from the default values would
+/// revoke the node's pledge, or reuse an incarnation.
+pub(super) fn check_complete(path: &Path) -> anyhow::Result<()> {
+    if !path.join(IDENTITY_FILE).exists() {
+        return Ok(());
+    }
+    for name in ["pledge", "incarnation"] {
+        let file = path.join(name);
+        anyhow::ensure!(
+            file.exists(),
+            "file \"{}\" is missing; move the state directory aside, and restart the agent to rejoin with a new \
+             identity",
+            file.display()
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_needs_its_pledge_and_incarnation() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        check_complete(dir.path()).expect("a new node has no files");
+        for name in [IDENTITY_FILE, "pledge"] {
+            std::fs::write(dir.path().join(name), "").expect("writable");
+            assert!(check_complete(dir.path()).is_err(), "after writing {name}");
+        }
+        std::fs::write(dir.path().join("incarnation"), "").expect("writable");
+        check_complete(dir.path()).expect("complete");
+        std::fs::remove_file(dir.path().join("pledge")).expect("removable");
+        assert!(check_complete(dir.path()).is_err());
+    }
 }

@@ -9,6 +9,7 @@ mod bad_luck;
 mod block_reuse;
 mod brutal;
 mod bucket;
+mod clones;
 mod combinations;
 mod damage;
 mod disks;

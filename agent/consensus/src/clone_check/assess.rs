@@ -1,0 +1,246 @@
+//! Decides from the other agents' replies whether this agent may use its node ID. Performs no I/O.
+
+use super::location::Start;
+use proto::peer::{HelloReply, Sighting};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Agents report four times a second. After this much silence, the previous agent of a node counts as stopped.
+const QUIET: Duration = Duration::from_secs(3);
+/// Reports that keep arriving for this long come from a running agent, rather than from a delayed connection.
+const STILL_REPORTING: Duration = Duration::from_secs(9);
+
+/// Why a state directory must not be used any more.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Conflict {
+    #[error("another agent with the same node ID is running at {address}")]
+    Duplicate { address: String },
+    #[error("node \"{witness}\" has seen a newer state of this node than this state directory contains")]
+    Outdated { witness: String },
+}
+
+/// What this agent knows about itself.
+#[derive(Clone, Debug)]
+pub(super) struct Claim {
+    pub cluster_id: String,
+    pub node_id: u64,
+    pub start_id: u64,
+    /// The highest incarnation that this state directory can have reported.
+    pub incarnation: u64,
+    /// The index of the last entry in the local log.
+    pub last_index: u64,
+    /// The current and the previous address of this node.
+    pub addresses: BTreeSet<String>,
+    /// The number of members in the local state, including this node.
+    pub members: usize,
+}
+
+/// The replies, by the address that was asked.
+pub(super) type Replies = BTreeMap<String, HelloReply>;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Proceed,
+    /// An agent of this node was active a moment ago. It may be this machine before a quick reboot.
+    AwaitSilence,
+    /// Too few members have replied to rule out that the original of this directory is in use.
+    AwaitMembers,
+    Refuse(Conflict),
+}
+
+impl Claim {
+    fn members<'a>(&self, replies: &'a Replies) -> impl Iterator<Item = &'a HelloReply> {
+        let replies = replies.values();
+        replies.filter(|reply| reply.cluster_id == self.cluster_id && reply.node_id != self.node_id)
+    }
+
+    /// What each other member knows about this node.
+    pub fn sightings<'a>(
+        &self,
+        replies: &'a Replies,
+    ) -> impl Iterator<Item = (&'a HelloReply, &'a Sighting)> {
+        self.members(replies).filter_map(|reply| {
+            let sighting = reply.sightings.iter().find(|it| it.node_id == self.node_id)?;
+            Some((reply, sighting))
+        })
+    }
+
+    /// Finds proof that another copy of this state directory is in use, or has been.
+    pub fn conflict(&self, replies: &Replies) -> Option<Conflict> {
+        let duplicate = replies.iter().find(|(address, reply)| {
+            (&reply.cluster_id, reply.node_id) == (&self.cluster_id, self.node_id)
+                && reply.start_id != self.start_id
+                // An agent elsewhere that is still checking will find this one, and yield to it.
+                && (reply.raft_running || self.addresses.contains(*address))
+        });
+        if let Some((address, _)) = duplicate {
+            let address = address.clone();
+            return Some(Conflict::Duplicate { address });
+        }
+        let (witness, _) = self.sightings(replies).find(|(_, sighting)| {
+            let report = sighting.report.as_ref();
+            report.is_some_and(|it| it.incarnation > self.incarnation || it.applied > self.last_index)
+        })?;
+        let witness = witness.name.clone();
+        Some(Conflict::Outdated { witness })
+    }
+
+    /// `reporting_for` is how long the previous rounds have continuously ended in [`Verdict::AwaitSilence`].
+    pub fn assess(&self, start: Start, replies: &Replies, reporting_for: Duration) -> Verdict {
+        if let Some(conflict) = self.conflict(replies) {
+            return Verdict::Refuse(conflict);
+        }
+        // An upgraded agent must adopt its primary before the lease expires, so it cannot wait for silence.
+        if matches!(start, Start::Restart | Start::Unrecorded) {
+            return Verdict::Proceed;
+        }
+        let recent = self.sightings(replies).find(|(_, sighting)| {
+            let report = sighting.report.as_ref();
+            report.is_some_and(|it| Duration::from_millis(it.age_ms) < QUIET)
+        });
+        if let Some((_, sighting)) = recent.filter(|_| reporting_for >= STILL_REPORTING) {
+            let address = sighting.peer.clone();
+            return Verdict::Refuse(Conflict::Duplicate { address });
+        }
+        if recent.is_some() || self.sightings(replies).any(|(_, sighting)| sighting.holds_lease) {
+            return Verdict::AwaitSilence;
+        }
+        let responding: BTreeSet<u64> = self.members(replies).map(|reply| reply.node_id).collect();
+        // The Raft leader passes all reports on, so one member that has a leader knows as much as a majority.
+        let is_conclusive =
+            (responding.len() + 1) * 2 > self.members || self.members(replies).any(|reply| reply.has_leader);
+        if start == Start::Move && !is_conclusive {
+            return Verdict::AwaitMembers;
+        }
+        Verdict::Proceed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::peer::LastReport;
+
+    const LONG_AGO: LastReport = LastReport {
+        age_ms: 60_000,
+        incarnation: 4,
+        applied: 100,
+    };
+
+    fn assess(start: Start, replies: &[(&str, HelloReply)], reporting_for_s: u64) -> Verdict {
+        let claim = Claim {
+            cluster_id: "c".into(),
+            node_id: 1,
+            start_id: 77,
+            incarnation: 4,
+            last_index: 100,
+            addresses: ["old".to_owned(), "new".to_owned()].into(),
+            members: 5,
+        };
+        let replies = replies
+            .iter()
+            .map(|(at, reply)| ((*at).to_owned(), reply.clone()));
+        claim.assess(start, &replies.collect(), Duration::from_secs(reporting_for_s))
+    }
+
+    fn agent(node_id: u64) -> HelloReply {
+        HelloReply {
+            cluster_id: "c".into(),
+            node_id,
+            name: format!("n{node_id}"),
+            start_id: 5,
+            ..HelloReply::default()
+        }
+    }
+
+    fn member_with(report: LastReport, holds_lease: bool) -> [(&'static str, HelloReply); 1] {
+        let sighting = Sighting {
+            node_id: 1,
+            peer: "old".into(),
+            report: Some(report),
+            holds_lease,
+        };
+        let reply = HelloReply {
+            has_leader: true,
+            sightings: vec![sighting],
+            ..agent(2)
+        };
+        [("n2", reply)]
+    }
+
+    fn duplicate(address: &str) -> Verdict {
+        Verdict::Refuse(Conflict::Duplicate {
+            address: address.into(),
+        })
+    }
+
+    #[test]
+    fn refuses_if_the_original_responds() {
+        for start in [Start::Unrecorded, Start::Reboot, Start::Move] {
+            assert_eq!(assess(start, &[("old", agent(1))], 0), duplicate("old"));
+        }
+        let running = HelloReply {
+            raft_running: true,
+            ..agent(1)
+        };
+        assert_eq!(
+            assess(Start::Reboot, &[("other", running)], 0),
+            duplicate("other")
+        );
+    }
+
+    #[test]
+    fn ignores_itself_other_clusters_and_agents_that_will_yield() {
+        let (mut itself, mut foreign) = (agent(1), agent(1));
+        itself.start_id = 77;
+        foreign.cluster_id = "d".into();
+        let replies = [("new", itself), ("old", foreign), ("other", agent(1))];
+        assert_eq!(assess(Start::Reboot, &replies, 0), Verdict::Proceed);
+    }
+
+    #[test]
+    fn refuses_if_only_the_members_can_reach_the_original() {
+        let recent = LastReport {
+            age_ms: 200,
+            ..LONG_AGO
+        };
+        let replies = member_with(recent, false);
+        assert_eq!(assess(Start::Move, &replies, 1), Verdict::AwaitSilence);
+        assert_eq!(assess(Start::Move, &replies, 10), duplicate("old"));
+        assert_eq!(assess(Start::Unrecorded, &replies, 0), Verdict::Proceed);
+    }
+
+    #[test]
+    fn waits_for_the_lease_of_a_silent_original() {
+        let verdict = |holds_lease| assess(Start::Move, &member_with(LONG_AGO, holds_lease), 60);
+        assert_eq!(verdict(true), Verdict::AwaitSilence);
+        assert_eq!(verdict(false), Verdict::Proceed);
+    }
+
+    #[test]
+    fn refuses_an_outdated_copy() {
+        let restarted = LastReport {
+            incarnation: 5,
+            ..LONG_AGO
+        };
+        let advanced = LastReport {
+            applied: 101,
+            ..LONG_AGO
+        };
+        for report in [restarted, advanced] {
+            assert_eq!(
+                assess(Start::Reboot, &member_with(report, false), 0),
+                Verdict::Refuse(Conflict::Outdated { witness: "n2".into() })
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_moved_directory_needs_a_majority() {
+        assert_eq!(assess(Start::Reboot, &[], 0), Verdict::Proceed);
+        let one_member_twice = [("a", agent(2)), ("b", agent(2))];
+        assert_eq!(assess(Start::Move, &one_member_twice, 0), Verdict::AwaitMembers);
+        let majority = [("a", agent(2)), ("b", agent(3))];
+        assert_eq!(assess(Start::Move, &majority, 0), Verdict::Proceed);
+    }
+}

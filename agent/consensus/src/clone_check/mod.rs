@@ -1,0 +1,271 @@
+//! Keeps a copy of a state directory, such as that of a cloned virtual machine, out of the cluster.
+//!
+//! A copy has the original's node ID, pledge and data directory ID. It could therefore vote twice, displace the
+//! original's lease renewals, or issue a fence receipt for a server that runs elsewhere. A copy is indistinguishable
+//! from a node that has moved, so the agent asks the cluster before it starts Raft.
+//!
+//! A refusal is permanent. Otherwise the copy would take over, with outdated state, at the original's next reboot.
+
+mod assess;
+mod location;
+
+use crate::identity::Identity;
+use crate::node::{Node, wall_time};
+use crate::rpc::Change;
+use crate::startup::Room;
+use crate::store::{self, OpenError};
+use agent_core::cluster::{ClusterState, Command};
+use agent_core::ids::NodeId;
+use assess::{Claim, Conflict, Replies, Verdict};
+use location::{Location, Start};
+use proto::peer;
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Marks a refused state directory, and contains the reason.
+const MARKER_FILE: &str = "refused";
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a running agent without a Raft leader repeats the check.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns this agent's observations of a member. The `peer` and `node_id` fields are filled in by the caller.
+pub type SightingSource = Box<dyn Fn(NodeId) -> peer::Sighting + Send + Sync>;
+
+/// Why the agent must not use its state directory.
+#[derive(Debug, thiserror::Error)]
+pub enum CloneError {
+    #[error(
+        "state directory \"{directory}\" is a copy of the state of node \"{name}\": {reason}; on a cloned machine, \
+         delete the state directory and run \"pgctl join\" with a new node name; if this is the only machine of \
+         node \"{name}\", move the state directory aside and restart the agent"
+    )]
+    Refused {
+        directory: String,
+        name: String,
+        reason: String,
+    },
+    #[error(transparent)]
+    Open(#[from] OpenError),
+}
+
+impl CloneError {
+    /// The agent's exit code after [`CloneError::Refused`]. A restart cannot help.
+    pub const EXIT_CODE: u8 = 77;
+}
+
+/// Waits until no other agent can be using this node's identity, then records the directory's location.
+///
+/// `state` includes the whole local log, which ends at `last_index`. `incarnation` is that of this start.
+pub(crate) async fn verify(
+    room: &Room,
+    state: &ClusterState,
+    last_index: u64,
+    incarnation: u64,
+) -> Result<(), CloneError> {
+    let directory = &room.config.state_dir;
+    let failed = |source: io::Error| OpenError::Io {
+        what: "could not verify the location of state directory",
+        path: directory.display().to_string(),
+        source,
+    };
+    if let Some(reason) = store::read_file(directory, MARKER_FILE).map_err(failed)? {
+        return Err(refused(room, String::from_utf8_lossy(&reason).into_owned()));
+    }
+    let here = Location::current(directory, &room.config.member.peer).map_err(failed)?;
+    let previous = Location::load(directory)?;
+    let start = here.start_after(previous.as_ref());
+    if let Some(identity) = room.card.get().filter(|_| start != Start::Restart) {
+        let mut claim = claim(room, &identity, state, last_index, incarnation.saturating_sub(1));
+        claim.addresses.extend(match &previous {
+            Some(previous) => Some(previous.peer.clone()),
+            None => state.members.get(&identity.node_id).map(|it| it.peer.clone()),
+        });
+        // An upgraded primary has no time to wait for members that are down.
+        let members = match start {
+            Start::Unrecorded => BTreeSet::new(),
+            _ => member_addresses(room, &identity, state),
+        };
+        wait_for_verdict(room, &claim, start, &members).await?;
+    }
+    if previous.as_ref() != Some(&here) {
+        here.store(directory).map_err(failed)?;
+    }
+    Ok(())
+}
+
+async fn wait_for_verdict(
+    room: &Room,
+    claim: &Claim,
+    start: Start,
+    members: &BTreeSet<String>,
+) -> Result<(), CloneError> {
+    let name = &room.config.member.name;
+    let mut reporting_since: Option<Instant> = None;
+    loop {
+        let replies = survey(room, claim, members).await;
+        let reporting_for = reporting_since.map(|since| since.elapsed()).unwrap_or_default();
+        let reason = match claim.assess(start, &replies, reporting_for) {
+            Verdict::Proceed => return Ok(()),
+            Verdict::Refuse(conflict) => return Err(refuse(room, claim, &replies, &conflict).await),
+            Verdict::AwaitSilence => {
+                reporting_since.get_or_insert_with(Instant::now);
+                format!("another agent of node \"{name}\" was active recently; verifying that it has stopped")
+            }
+            Verdict::AwaitMembers => {
+                reporting_since = None;
+                format!(
+                    "the machine, address or state directory of node \"{name}\" has changed; a majority of the \
+                     agents must respond to rule out that this is a clone"
+                )
+            }
+        };
+        room.report(vec![reason]);
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns once another copy has taken this running agent's place. That can happen if both start at the same moment,
+/// or if the copy starts while this agent is cut off. The Raft leader then stops contacting this agent.
+pub(crate) async fn watch(room: &Room, node: &Node, incarnation: u64) -> CloneError {
+    loop {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        if node.is_in_contact() {
+            continue;
+        }
+        let state = node.view.state();
+        // The log can grow during the survey, so its length proves nothing here.
+        let claim = claim(room, &node.identity, &state, u64::MAX, incarnation);
+        let replies = survey(room, &claim, &member_addresses(room, &node.identity, &state)).await;
+        if let Some(conflict) = claim.conflict(&replies) {
+            return refuse(room, &claim, &replies, &conflict).await;
+        }
+    }
+}
+
+fn claim(room: &Room, identity: &Identity, state: &ClusterState, last_index: u64, incarnation: u64) -> Claim {
+    Claim {
+        cluster_id: identity.cluster_id.clone(),
+        node_id: identity.node_id.0,
+        start_id: room.config.start_id,
+        incarnation,
+        last_index,
+        addresses: [room.config.member.peer.clone()].into(),
+        members: match state.members.len() {
+            0 => room.members.len(),
+            known => known,
+        },
+    }
+}
+
+/// Includes the configured addresses, because the other members may have moved as well.
+fn member_addresses(room: &Room, identity: &Identity, state: &ClusterState) -> BTreeSet<String> {
+    let known = state.members.values().map(|it| (&it.name, &it.peer));
+    let configured = room.members.iter().map(|it| (&it.name, &it.peer));
+    known
+        .chain(configured)
+        .filter(|(name, _)| **name != identity.name)
+        .map(|(_, address)| address.clone())
+        .collect()
+}
+
+/// Asks the members, this node's own addresses, and then any other address that the members have for this node.
+async fn survey(room: &Room, claim: &Claim, members: &BTreeSet<String>) -> Replies {
+    let asked: BTreeSet<String> = members.union(&claim.addresses).cloned().collect();
+    let mut replies = hello_all(room, &asked).await;
+    let further: BTreeSet<String> = claim
+        .sightings(&replies)
+        .map(|(_, sighting)| sighting.peer.clone())
+        .filter(|address| !asked.contains(address))
+        .collect();
+    replies.extend(hello_all(room, &further).await);
+    replies
+}
+
+async fn hello_all(room: &Room, addresses: &BTreeSet<String>) -> Replies {
+    let calls = addresses.iter().map(|address| async move {
+        let request = peer::HelloRequest {
+            cluster_name: room.config.cluster_name.clone(),
+            from: room.config.member.name.clone(),
+        };
+        let reply = room.channels.hello(address, request, HELLO_TIMEOUT).await;
+        Some((address.clone(), reply.ok()?))
+    });
+    futures::future::join_all(calls)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Marks the state directory and records a cluster event.
+async fn refuse(room: &Room, claim: &Claim, replies: &Replies, conflict: &Conflict) -> CloneError {
+    let reason = conflict.to_string();
+    let marker = room.config.state_dir.join(MARKER_FILE);
+    if let Err(error) = agent_ports::durable::replace(&marker, reason.as_bytes()) {
+        tracing::error!(%error, "could not write file \"{}\"", marker.display());
+    }
+    let member = &room.config.member;
+    let event = Command::Note {
+        kind: "clone-refused".to_owned(),
+        text: format!(
+            "{}: refused the agent at {}, whose state directory is a copy: {reason}",
+            member.name, member.peer
+        ),
+        at: wall_time(),
+    };
+    if !record_event(room, claim, replies, event).await {
+        tracing::warn!("could not record the event \"clone-refused\": the Raft leader is not reachable");
+    }
+    refused(room, reason)
+}
+
+/// Offers the event to each agent that replied. Only the Raft leader accepts it.
+async fn record_event(room: &Room, claim: &Claim, replies: &Replies, event: Command) -> bool {
+    let change = Change::Propose(Box::new(event)).to_message();
+    let agents = replies
+        .iter()
+        .filter(|(_, reply)| reply.cluster_id == claim.cluster_id && reply.start_id != claim.start_id);
+    for (address, reply) in agents {
+        let request = peer::ForwardRequest {
+            route: Some(peer::Route {
+                cluster_id: claim.cluster_id.clone(),
+                // No node has this ID. The refused agent must not speak as its original.
+                from: 0,
+                to: reply.node_id,
+                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+            }),
+            deadline_ms: u64::try_from(EVENT_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
+            change: Some(change.clone()),
+        };
+        let forward = room.channels.call(address, EVENT_TIMEOUT, |mut peer| async move {
+            peer.forward(request).await
+        });
+        if let Ok(Some(peer::forward_reply::Outcome::Applied(_))) = forward.await.map(|reply| reply.outcome) {
+            return true;
+        }
+    }
+    false
+}
+
+fn refused(room: &Room, reason: String) -> CloneError {
+    CloneError::Refused {
+        directory: room.config.state_dir.display().to_string(),
+        name: room.config.member.name.clone(),
+        reason,
+    }
+}
+
+/// This agent's observations of all members, for its `Hello` reply.
+pub(crate) fn sightings(node: &Node) -> Vec<peer::Sighting> {
+    let state = node.view.state();
+    let sighting = |(id, member): (&NodeId, &agent_core::cluster::Member)| peer::Sighting {
+        node_id: id.0,
+        peer: member.peer.clone(),
+        ..node.sightings.get().map(|source| source(*id)).unwrap_or_default()
+    };
+    state.members.iter().map(sighting).collect()
+}

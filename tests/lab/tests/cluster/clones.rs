@@ -1,0 +1,78 @@
+//! A node's disks are copied to another machine: by mistake while the node runs, or to move the node.
+
+use crate::scene::{RECOVERY, Scene};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, DEADLINE, Lab, Mono, Node, wait_until};
+use std::path::Path;
+
+const REFUSED: i32 = 77;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_of_the_primary_is_refused_and_reported() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut scene = Scene::start(&lab, "clone", |cluster| cluster.sync_mode("quorum")).await?;
+    let mut clone = clone_of(&scene.cluster, &scene.first).await?;
+    expect_refusal(&mut clone).await?;
+    let events = scene.cluster.pgctl_ok(&["events"]).await?;
+    ensure!(events.contains("clone-refused"), "{events}");
+    ensure!(scene.cluster.primary().await? == scene.first);
+
+    // The clone must not take over while its original is down.
+    scene.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+    scene.cluster.node_mut(&scene.first).power_off()?;
+    expect_refusal(&mut clone).await?;
+    scene.cluster.node_mut(&scene.first).start().await?;
+    scene.end().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_moved_node_rejoins_and_its_old_machine_is_refused() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut scene = Scene::start(&lab, "moved", |cluster| cluster.sync_mode("quorum")).await?;
+    let name = scene.others[0].clone();
+    scene.cluster.node_mut(&name).power_off()?;
+    let mut moved = clone_of(&scene.cluster, &name).await?;
+    let mut old = scene.cluster.take_out(&name);
+    moved.start().await?;
+    scene.cluster.take_in(moved);
+    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+
+    expect_refusal(&mut old).await?;
+    scene.writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
+    scene.end().await.map(drop)
+}
+
+/// Prepares a machine with another address, and with the name and a copy of the state directory of `original`.
+async fn clone_of(cluster: &Cluster, original: &str) -> Result<Node> {
+    let mut clone = cluster.spare("n9")?;
+    original.clone_into(&mut clone.config.node.name);
+    let from = &cluster.node(original).config.node.state_dir;
+    copy(from, &clone.config.node.state_dir).await?;
+    Ok(clone)
+}
+
+async fn copy(from: &Path, to: &Path) -> Result<()> {
+    let status = tokio::process::Command::new("cp")
+        .args(["--archive", "--no-target-directory"])
+        .args([from, to])
+        .status()
+        .await?;
+    ensure!(status.success(), "cp exited with {status}");
+    Ok(())
+}
+
+async fn expect_refusal(node: &mut Node) -> Result<()> {
+    node.start().await?;
+    wait_until("the agent has exited", RECOVERY, || async {
+        ensure!(node.agent_pid().is_none(), "{}", node.log_tail(10));
+        Ok(())
+    })
+    .await?;
+    let status = node.agent().context("the agent was started")?.wait().await?;
+    ensure!(status.code() == Some(REFUSED), "{status}: {}", node.log_tail(10));
+    ensure!(
+        node.postmaster_pid().is_none(),
+        "the refused agent started a server"
+    );
+    Ok(())
+}
