@@ -278,11 +278,10 @@ impl Job {
         let Started {
             mut writer,
             mut stream,
-            first: mut next,
         } = self.start(repositories, line, facts, max_rate_kb).await?;
         writer.tolerate_outages(OUTAGE);
         let (mut told, mut received) = (Instant::now(), 0);
-        while let Some(piece) = next {
+        while let Some(piece) = stream.next().await? {
             received += piece.len() as u64;
             if let Err(error) = writer.write(&piece).await {
                 return Err(error.to_string());
@@ -299,7 +298,6 @@ impl Job {
                     progress.stored_bytes = done.stored_bytes;
                 });
             }
-            next = stream.next().await?;
         }
         let warnings =
             damaged_pages::describe(self.archive.source.as_ref(), stream.checksum_failures()).await;

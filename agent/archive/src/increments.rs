@@ -5,8 +5,6 @@ use repository::{Catalogue, Error, Inventory, Line, Repository, backups, chain, 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How often an increment that cannot begin is helped by a checkpoint.
-pub(super) const TRIES: u32 = 3;
 /// What a standby takes to replay the primary's checkpoint, as a rule.
 pub(super) const REPLAY: Duration = Duration::from_secs(1);
 /// A last resort. The primary reports a stalled checkpoint, and keepalives detect a lost primary.

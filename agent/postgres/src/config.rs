@@ -177,8 +177,6 @@ pub struct ServerConf {
     pub recovery: Option<Recovery>,
     /// Of a primary that is restarted where it is: it may have less of what standbys must not have less of. Counts at the start only.
     pub lowers_limits: bool,
-    /// Turns the WAL summarizer off, because it is failing and a promotion would wait for it.
-    pub suspends_summarizer: bool,
 }
 
 impl ServerConf {
@@ -198,7 +196,6 @@ impl ServerConf {
             settings: ServerSettings::default(),
             recovery: None,
             lowers_limits: false,
-            suspends_summarizer: false,
         }
     }
 }

@@ -503,6 +503,5 @@ pub(super) fn started_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
         restart_after_crash: false,
         recovery,
         lowers_limits: false,
-        suspends_summarizer: false,
     }
 }

@@ -40,20 +40,12 @@ pub(super) async fn promote(
         return Err(error.into());
     }
     hands.conf = None;
-    let mut wanted = server_conf(&conf);
+    let wanted = server_conf(&conf);
     let promoting = async {
         if let Some(pledged) = state.granted_at {
             server.instance.replay_to(pledged, PROMOTION).await?;
         }
         reconcile_slots(node, server, &state).await;
-        wanted.suspends_summarizer = server.instance.summarizer_is_failing().await;
-        if wanted.suspends_summarizer {
-            tracing::warn!("the WAL summarizer is failing; turning it off for the promotion");
-            // The startup process reads no configuration once it is waiting for the summarizer.
-            if let Err(error) = server.instance.reconfigure(&wanted).await {
-                tracing::warn!(%error, "could not turn the WAL summarizer off");
-            }
-        }
         server.instance.begin_promotion(grant.timeline()).await?;
         let configuring = async { Ok(server.instance.reconfigure(&wanted).await) };
         tokio::try_join!(server.instance.promote(grant.timeline(), PROMOTION), configuring)
@@ -67,7 +59,7 @@ pub(super) async fn promote(
             agent_ports::failpoint::reach("promotion-completed");
             node.desk().memory.copy_ordered = false;
             match configured {
-                Ok(_) => hands.conf = Some(conf).filter(|_| !wanted.suspends_summarizer),
+                Ok(_) => hands.conf = Some(conf),
                 // The next look has it done.
                 Err(error) => tracing::warn!(%error, "could not apply the new primary's configuration yet"),
             }

@@ -32,11 +32,7 @@ impl BackupSource for OnlyWal {
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
         none()
     }
-    fn stream(
-        &self,
-        _: Option<u32>,
-        _: Option<Vec<u8>>,
-    ) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
+    fn stream(&self, _: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
         none()
     }
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {

@@ -37,13 +37,13 @@ fn a_copy_does_not_wait_for_an_archiver_that_never_succeeds() {
             .await
             .unwrap();
         node.pg.ensure_roles().await.unwrap();
-        // Any member archives what a lost primary had not archived, and increments may be taken from any.
+        // Any member archives what a lost primary had not archived.
         assert_eq!(node.value("SHOW archive_mode").await, "always");
         let version: u32 = node.value("SHOW server_version_num").await.parse().unwrap();
         if version >= 170_000 {
-            assert_eq!(node.value("SHOW summarize_wal").await, "on");
+            assert_eq!(node.value("SHOW summarize_wal").await, "off");
         }
-        let streamed = BackupSource::stream(&node.pg, None, None).await.unwrap();
+        let streamed = BackupSource::stream(&node.pg, None).await.unwrap();
         // As servers before 15 are copied.
         let by_program = node.pg.copy_by_program(None, ()).unwrap();
         for (way, stream) in [("streamed", streamed), ("by program", by_program)] {
@@ -82,12 +82,21 @@ fn a_promotion_wakes_an_idle_wal_summarizer() {
         let primary = bench.primary("n1", 2).await;
         let mut config = bench.config("n2");
         config.wal_commands = in_vain();
+        let summarizes = primary.pg.version_num() >= 170_000;
+        if summarizes {
+            config
+                .parameters
+                .insert("summarize_wal".to_owned(), "on".to_owned());
+        }
         let standby = Node::open(config);
         let source = primary.upstream("n2");
         standby.pg.base_backup(&source, |_, _| {}).await.unwrap();
         standby.pg.start(&conf(Some(source))).await.unwrap();
         let end = primary.pg.current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.replay >= end).await;
+        if summarizes {
+            assert_eq!(standby.value("SHOW summarize_wal").await, "on");
+        }
         // Each wake-up without new WAL doubles the summarizer's sleep, up to 30 s.
         for _ in 0..12 {
             standby.value("SELECT pg_reload_conf()").await;

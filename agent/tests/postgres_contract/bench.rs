@@ -245,7 +245,6 @@ pub fn conf(upstream: Option<Upstream>) -> ServerConf {
         settings: Default::default(),
         recovery: None,
         lowers_limits: false,
-        suspends_summarizer: false,
     }
 }
 

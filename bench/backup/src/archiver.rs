@@ -116,7 +116,7 @@ async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> 
         parent: None,
     };
     let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), facts).await?;
-    let mut stream = source.stream(None, None).await.map_err(said)?;
+    let mut stream = source.stream(None).await.map_err(said)?;
     while let Some(piece) = stream.next().await.map_err(said)? {
         writer.write(&piece).await?;
     }
@@ -190,15 +190,10 @@ impl BackupSource for Server {
         Some(16 << 20)
     }
 
-    fn stream(
-        &self,
-        max_rate_kb: Option<u32>,
-        since: Option<Vec<u8>>,
-    ) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
+    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
         let wanted = Wanted {
             target: pg_client::Target::socket(&self.sockets, self.port, "postgres"),
             max_rate_kb,
-            since,
         };
         Box::pin(async move { Ok(Box::new(BaseBackupStream::begin(wanted, ())) as Box<dyn ArchiveStream>) })
     }

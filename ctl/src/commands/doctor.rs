@@ -149,6 +149,13 @@ const CHECKS: &[Check] = &[
          WHERE last_failed_time > coalesce(last_archived_time, '-infinity') AND last_failed_time > now() - interval '1 day'",
     ),
     server(
+        "wal-summarizer",
+        Severity::Danger,
+        "SELECT 'the WAL summarizer is failing; it retains WAL and blocks a promotion of this server',
+                'Set summarize_wal = off. pgctl does not use WAL summaries.'
+         FROM pg_stat_activity WHERE wait_event = 'WalSummarizerError'",
+    ),
+    server(
         "restart-pending",
         Severity::Note,
         "SELECT format('a restart is required to apply %s', string_agg(name, ', ' ORDER BY name)), 'Restart the server at a convenient time.'

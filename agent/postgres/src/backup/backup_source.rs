@@ -72,11 +72,7 @@ impl Instance {
     }
 
     /// The server's archive of its data directory.
-    async fn archive_stream(
-        &self,
-        max_rate_kb: Option<u32>,
-        since: Option<Vec<u8>>,
-    ) -> Result<Box<dyn ArchiveStream>, PgError> {
+    async fn archive_stream(&self, max_rate_kb: Option<u32>) -> Result<Box<dyn ArchiveStream>, PgError> {
         let session = self.session(&[], SQL_WITHIN).await?;
         let outside = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
                        WHERE pg_tablespace_location(oid) <> ''";
@@ -109,7 +105,6 @@ impl Instance {
         let wanted = Wanted {
             target: pg_client::Target::socket(&config.socket_dir, config.port, &config.superuser),
             max_rate_kb,
-            since,
         };
         Ok(Box::new(BaseBackupStream::begin(wanted, session)))
     }
@@ -135,13 +130,9 @@ impl BackupSource for Instance {
         Box::pin(async move { self.source_facts().await.map_err(|error| error.to_string()) })
     }
 
-    fn stream(
-        &self,
-        max_rate_kb: Option<u32>,
-        since: Option<Vec<u8>>,
-    ) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
+    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
         Box::pin(async move {
-            let stream = self.archive_stream(max_rate_kb, since).await;
+            let stream = self.archive_stream(max_rate_kb).await;
             stream.map_err(|error| error.to_string())
         })
     }

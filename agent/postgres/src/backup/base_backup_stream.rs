@@ -17,8 +17,6 @@ const AHEAD: usize = 4;
 const MESSAGE_MAX: usize = 64 << 20;
 /// Bytes that are handed on at once, but for the last.
 const PIECE: usize = 256 << 10;
-/// Bytes of a manifest that are sent at once.
-const UPLOAD: usize = 64 << 10;
 
 const DATA_CORRUPTED: &[u8] = b"XX001";
 const MAX_WARNINGS: usize = 100;
@@ -28,8 +26,6 @@ pub struct Wanted {
     /// The local server, over its socket.
     pub target: Target,
     pub max_rate_kb: Option<u32>,
-    /// The manifest of the backup that this one is to be an increment of.
-    pub since: Option<Vec<u8>>,
 }
 
 impl Wanted {
@@ -37,9 +33,6 @@ impl Wanted {
         let mut command = "BASE_BACKUP ( LABEL 'pgctl', CHECKPOINT 'fast', WAIT 0, MANIFEST 'yes'".to_owned();
         if let Some(rate) = self.max_rate_kb {
             command.push_str(&format!(", MAX_RATE {rate}"));
-        }
-        if self.since.is_some() {
-            command.push_str(", INCREMENTAL");
         }
         command.push(')');
         command
@@ -100,9 +93,6 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
 /// Returns the checksum failures.
 async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>, String> {
     let mut server = Server::connect(wanted.target.clone()).await?;
-    if let Some(manifest) = &wanted.since {
-        server.upload_manifest(manifest).await?;
-    }
     server.query(&wanted.command()).await?;
     let mut merger = Merger::default();
     let mut is_manifest = false;
@@ -217,23 +207,6 @@ impl Server {
         })
     }
 
-    async fn upload_manifest(&mut self, manifest: &[u8]) -> Result<(), String> {
-        self.query("UPLOAD_MANIFEST").await?;
-        loop {
-            match self.next().await? {
-                b'G' => {
-                    for piece in manifest.chunks(UPLOAD) {
-                        self.send(b'd', piece).await?;
-                    }
-                    self.send(b'c', &[]).await?;
-                }
-                b'C' => {}
-                b'Z' => return Ok(()),
-                other => return Err(unknown(other)),
-            }
-        }
-    }
-
     async fn query(&mut self, text: &str) -> Result<(), String> {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await
     }
@@ -336,10 +309,9 @@ mod tests {
         let mut wanted = Wanted {
             target: Target::socket("/nowhere", 5432, "postgres"),
             max_rate_kb: None,
-            since: None,
         };
-        assert!(!wanted.command().contains("INCREMENTAL") && !wanted.command().contains("MAX_RATE"));
-        (wanted.max_rate_kb, wanted.since) = (Some(1024), Some(Vec::new()));
-        assert!(wanted.command().ends_with("MAX_RATE 1024, INCREMENTAL)"));
+        assert!(!wanted.command().contains("MAX_RATE"));
+        wanted.max_rate_kb = Some(1024);
+        assert!(wanted.command().ends_with("MAX_RATE 1024)"));
     }
 }

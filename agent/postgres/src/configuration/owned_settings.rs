@@ -18,7 +18,7 @@ pub struct Owned {
 }
 
 /// Of these what people have set counts, wherever they have: also in the server's own files, as a server has them that existed before.
-pub const RESPECTED: [&str; 22] = [
+pub const RESPECTED: [&str; 21] = [
     "archive_timeout",
     "max_connections",
     "max_locks_per_transaction",
@@ -32,7 +32,6 @@ pub const RESPECTED: [&str; 22] = [
     "ssl",
     "ssl_cert_file",
     "ssl_key_file",
-    "summarize_wal",
     "superuser_reserved_connections",
     "sync_replication_slots",
     "synchronous_commit",
@@ -294,13 +293,6 @@ pub fn owned(
         own("archive_command", commands.push.clone(), ARCHIVE);
         if major >= 15 {
             own("archive_library", String::new(), ARCHIVE);
-        }
-        if major >= 17 && (conf.suspends_summarizer || user("summarize_wal").is_none()) {
-            own(
-                "summarize_wal",
-                on_off(!conf.suspends_summarizer),
-                "incremental backups need WAL summaries on every member",
-            );
         }
         if user("archive_timeout").is_none() {
             own(

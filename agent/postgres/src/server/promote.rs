@@ -52,6 +52,7 @@ impl Instance {
     }
 
     /// The end of recovery waits for the WAL summarizer but does not wake it, and an idle one sleeps for up to 30 s.
+    /// The summarizer runs only if the operator has enabled `summarize_wal`.
     async fn keep_summarizer_awake(&self) -> Infallible {
         if self.major() < SUMMARIZES {
             return std::future::pending().await;
@@ -82,21 +83,6 @@ impl Instance {
             postmaster.signal(Signal::SIGUSR1)?;
         }
         Ok(postmaster.pid)
-    }
-
-    /// Whether the WAL summarizer is waiting to retry after an error; false if that cannot be determined.
-    ///
-    /// A promotion waits until the old timeline is summarized. After several timeline changes, the summarizer can fail
-    /// at the same position forever, and on every node.
-    pub async fn summarizer_is_failing(&self) -> bool {
-        if self.major() < SUMMARIZES || self.config().wal_commands.is_none() {
-            return false;
-        }
-        let sql = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE wait_event = 'WalSummarizerError'";
-        let rows = self
-            .control_rows("check the WAL summarizer", sql, SQL_WITHIN)
-            .await;
-        rows.is_ok_and(|rows| !rows.is_empty())
     }
 
     async fn request_promotion(&self, reserved: TimelineId) -> Result<(), PgError> {

@@ -8,7 +8,7 @@ use agent_postgres::{PREVIEW_MARK, Session};
 use std::collections::BTreeMap;
 
 /// The agents set these by a server's place and role, or raise them for logical replication.
-const MANAGED: [&str; 31] = [
+const MANAGED: [&str; 30] = [
     "allow_alter_system",
     "cluster_name",
     "config_file",
@@ -31,7 +31,6 @@ const MANAGED: [&str; 31] = [
     "reserved_connections",
     "restart_after_crash",
     "restore_command",
-    "summarize_wal",
     "sync_replication_slots",
     "synchronized_standby_slots",
     "synchronous_standby_names",

@@ -158,6 +158,58 @@ async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<
     Ok(())
 }
 
+/// PostgreSQL's WAL summaries lose the changes that follow a truncation, and cleared visibility bits.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_incremental_backup_has_the_rows_of_truncated_and_refilled_tables() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "queues")
+        .data_nodes(1)
+        .parameter("autovacuum", "off")
+        .parameter("summarize_wal", "on")
+        .repository(&place(&lab)?)
+        .build()?;
+    let (primary, address) = in_sync(&mut cluster).await?;
+    let chain = Chain {
+        config: cluster.config_of("n1"),
+        cluster,
+    };
+    let tables = ["q1", "q2", "q3", "q4", "q5", "q6"];
+    for table in tables {
+        let create = format!("CREATE TABLE {table} AS SELECT g AS id FROM generate_series(1, 50000) g");
+        sql::query(address, &create).await?;
+    }
+    sql::query(address, "VACUUM FREEZE").await?;
+    let full = chain.backup(&[]).await?;
+    for table in tables {
+        for statement in [
+            format!("DELETE FROM {table} WHERE id > 45000").as_str(),
+            &format!("VACUUM {table}"),
+            "CHECKPOINT",
+            &format!("INSERT INTO {table} SELECT generate_series(50001, 55000)"),
+            "CHECKPOINT",
+        ] {
+            sql::query(address, statement).await?;
+        }
+    }
+    // A first read after the backup would log these pages in full, and replay would repair them.
+    let rows = format!(
+        "SELECT count(*) || ' ' || sum(id) FROM (TABLE {}) x",
+        tables.join(" UNION ALL TABLE ")
+    );
+    let expected = sql::value(address, &rows).await?;
+    let next = chain.backup(&["--incremental"]).await?;
+    ensure!(next["parent"] == full["id"], "{next}");
+    let listed = chain.read(&["backup", "list"]).await?;
+    ensure!(listed[1].get("warning") == Some(&Value::Null), "{listed}");
+    archived_up_to_now(&chain.cluster, &primary).await?;
+
+    let rescue = Rescue::new(&lab, &chain.cluster, "bare").await?;
+    rescue.restore(&[])?;
+    rescue.start().await?;
+    assert_eq!(sql::value(rescue.address, &rows).await?, expected);
+    rescue.stop()
+}
+
 /// What pg_verifybackup finds wrong, other than what a restore writes and leaves out.
 pub(crate) fn verified_but_for_settings(rescue: &Rescue) -> Result<String> {
     let program = rescue.bin_dir.join("pg_verifybackup");

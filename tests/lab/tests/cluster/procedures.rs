@@ -6,7 +6,6 @@ use crate::scene::{RECOVERY, Scene, refused, until_value, with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use serde_json::Value;
-use std::os::unix::fs::PermissionsExt;
 
 async fn procedure(cluster: &Cluster, args: &[&str]) -> Result<Value> {
     let output = cluster
@@ -183,28 +182,4 @@ async fn a_canceled_job_stops_and_a_restore_does_not_repeat_the_rollout_that_it_
         "0"
     );
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failing_wal_summarizer_does_not_block_a_promotion() -> Result<()> {
-    let lab = Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "summaries")
-        .repository(&place(&lab)?)
-        .build()?;
-    let (_, primary) = with_goods(&mut cluster).await?;
-    let summaries = cluster.node("n2").data_dir()?.join("pg_wal/summaries");
-    std::fs::set_permissions(&summaries, std::fs::Permissions::from_mode(0o500))?;
-    for statement in [
-        "INSERT INTO goods VALUES (0)",
-        "CHECKPOINT",
-        "INSERT INTO goods VALUES (0)",
-    ] {
-        sql::query(primary, statement).await?;
-    }
-    let target = cluster.node("n2").pg_address()?;
-    let failing = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'WalSummarizerError'";
-    until_value(target, failing, "1").await?;
-    cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
-    assert_eq!(cluster.wait_all_in_sync(RECOVERY).await?, "n2");
-    until_value(target, "SHOW summarize_wal", "on").await
 }
