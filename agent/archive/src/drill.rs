@@ -72,6 +72,8 @@ pub(super) struct Evidence {
     pub reached_unix_ms: Option<u64>,
     /// What the operator's own query gave, row by row.
     pub query_rows: Vec<String>,
+    /// Known risks of this backup that a drill cannot detect.
+    pub warnings: Vec<String>,
 }
 
 /// By the schedule: the newest one to the end of the archive, then an older one to a point on the way, out of the repository whose
@@ -187,7 +189,7 @@ impl Evidence {
         let until = until.map_or_else(String::new, |at| format!(" ({})", show_time(at)));
         format!(
             "the {} backup {} of {} restored in {} and recovered in {} to {}{until} on timeline {}; \
-             pg_verifybackup: {}; pg_amcheck: {}",
+             pg_verifybackup: {}; pg_amcheck: {}{}",
             self.which,
             self.backup,
             self.repository,
@@ -196,7 +198,11 @@ impl Evidence {
             self.reached_lsn,
             self.timeline,
             self.verified,
-            self.amcheck
+            self.amcheck,
+            self.warnings
+                .iter()
+                .flat_map(|warning| ["; warning: ", warning.as_str()])
+                .collect::<String>()
         )
     }
 }
@@ -233,6 +239,9 @@ async fn hold(
     let entry = entries.iter().find(|entry| entry.id == plan.backup);
     let entry = entry.ok_or("the backup in the restore plan does not exist")?;
     evidence.backup.clone_from(&entry.id);
+    evidence
+        .warnings
+        .extend(repository::unreliable(&entries, &entry.id).map(|found| found.to_string()));
     evidence.timeline = plan.timeline.0;
     evidence.wal_segments = plan.segments;
     evidence.expected_lsn = expected.to_string();

@@ -186,6 +186,7 @@ async fn plan_with(
     let all = tablespaces.iter().fold(bytes, |sum, space| sum + space.bytes);
     let forecast = Forecast::of(&planned, entry, all, &there, pace.as_ref());
     let mut lines = [describe(&planned, entry, &there), forecast.lines()].concat();
+    lines.extend(repository::unreliable(&entries, &entry.id).map(|found| format!("WARNING   {found}")));
     let mut settled = target.clone();
     if matches!(point, Target::Xid(_) | Target::Name(_)) {
         if target.backup.is_none() && planned.target_at.is_none() {
@@ -356,6 +357,7 @@ pub(super) async fn answer(
     request: RestoreClusterRequest,
 ) -> Result<RestoreClusterReply, Status> {
     let state = consensus.state();
+    let mut lines = Vec::new();
     let act = match request.act.as_str() {
         "status" => return Ok(status(consensus.as_ref())),
         "preview" | "begin" => {
@@ -378,6 +380,7 @@ pub(super) async fn answer(
         "step" => {
             let target = target_of(request.target)?;
             let way = check(archive, &state, &target, false).await?;
+            lines = way.lines();
             RestoreAct::Step { target: way.target }
         }
         "commit" => RestoreAct::Commit { round: request.round },
@@ -423,7 +426,10 @@ pub(super) async fn answer(
                 "Check \"pgctl status\".",
             ),
         })?;
-    Ok(status(consensus.as_ref()))
+    Ok(RestoreClusterReply {
+        lines,
+        ..status(consensus.as_ref())
+    })
 }
 
 /// Whether it can be done, before anything is stopped.

@@ -1,7 +1,9 @@
 //! What an incremental backup begins with.
 
 use agent_core::pg::{TimelineHistory, TimelineId};
-use repository::{Catalogue, Error, Inventory, Line, Repository, backups, chain, inventory_for, marked};
+use repository::{
+    Catalogue, Error, Inventory, Line, Repository, backups, chain, inventory_for, marked, unreliable,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -59,15 +61,30 @@ pub(super) async fn base(
                 continue 'candidates;
             }
         }
-        let found = chain(candidates, &candidate.id).unwrap_or_default();
-        if found.len() >= chain_max {
-            return Ok(Err(format!("the newest chain has {} backups", found.len())));
-        }
-        return Ok(Ok(found.into_iter().cloned().collect()));
+        return Ok(match reason_for_full(candidates, &candidate.id, chain_max) {
+            Some(why) => Err(why),
+            None => Ok(chain(candidates, &candidate.id)
+                .into_iter()
+                .flatten()
+                .cloned()
+                .collect()),
+        });
     }
     Ok(Err(
         "no complete, unexpired backup in this timeline history exists in every repository".to_owned(),
     ))
+}
+
+/// Why the chain that ends with backup `id` must not be continued.
+fn reason_for_full(entries: &[Catalogue], id: &str, chain_max: usize) -> Option<String> {
+    if let Some(found) = unreliable(entries, id) {
+        return Some(format!(
+            "backup \"{}\" was taken from WAL summaries and may restore wrong rows",
+            found.cause
+        ));
+    }
+    let length = chain(entries, id).map_or(0, |found| found.len());
+    (length >= chain_max).then(|| format!("the newest chain has {length} backups"))
 }
 
 fn can_be_parent(
@@ -116,6 +133,33 @@ pub(super) mod tests {
             damaged_pages: false,
             blocks: None,
         }
+    }
+
+    /// A full backup, an incremental one from WAL summaries, and one from pgctl's block comparison.
+    pub(crate) fn chain_from_summaries() -> [Catalogue; 3] {
+        let mut entries = [
+            entry("full", 1, 2),
+            entry("summaries", 1, 4),
+            entry("compared", 1, 6),
+        ];
+        entries[1].parent = Some("full".to_owned());
+        entries[2].parent = Some("summaries".to_owned());
+        entries[2].blocks = Some(repository::Blocks {
+            files_hash: String::new(),
+            packed: true,
+            source_bytes: 0,
+            resumed_parts: 0,
+            checksums: None,
+        });
+        entries
+    }
+
+    #[test]
+    fn a_chain_from_wal_summaries_is_not_continued() {
+        let entries = chain_from_summaries();
+        let is_full = ["full", "summaries", "compared"].map(|id| reason_for_full(&entries, id, 7).is_some());
+        assert_eq!(is_full, [false, true, true]);
+        assert!(reason_for_full(&entries, "full", 1).is_some());
     }
 
     #[test]

@@ -106,6 +106,9 @@ pub(super) async fn verify_share(archive: Arc<Archive>, percent: u32) -> Result<
                 left.len()
             );
         }
+        if let Some(newest) = verified.warnings.last() {
+            text += &format!(", warning: {newest}");
+        }
         said.push(text);
     }
     if wrong {

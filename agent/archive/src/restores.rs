@@ -8,7 +8,7 @@ use agent_ports::{OpenOrder, PlaceTablespace, PlannedRestore, RestorePlace, Rest
 use futures::future::{BoxFuture, FutureExt};
 use repository::{
     Catalogue, Destination, Error, Line, Placed, Repository, Seed, Unpacked, backups, chain, inventory_for,
-    restore,
+    restore, unreliable,
 };
 use std::time::{Duration, Instant};
 
@@ -138,14 +138,19 @@ fn places(entry: &Catalogue, place_tablespace: &PlaceTablespace) -> Result<Vec<P
     placed.collect()
 }
 
+fn can_seed_standby(entry: &Catalogue, entries: &[Catalogue], major: u32) -> bool {
+    entry.server_version / 10_000 == major
+        && !entry.damaged_pages
+        && chain(entries, &entry.id).is_some()
+        && unreliable(entries, &entry.id).is_none()
+}
+
 /// The newest one with all its WAL, on the cluster's line if there is any.
 async fn complete(repository: &Repository, line: &Line, major: u32) -> Result<Option<Catalogue>, String> {
     let entries = backups(repository, line)
         .await
         .map_err(|error| error.to_string())?;
-    let fit = |entry: &&Catalogue| {
-        entry.server_version / 10_000 == major && !entry.damaged_pages && chain(&entries, &entry.id).is_some()
-    };
+    let fit = |entry: &&Catalogue| can_seed_standby(entry, &entries, major);
     let mut candidates: Vec<&Catalogue> = entries.iter().rev().filter(fit).collect();
     let Some(newest) = candidates.first() else {
         return Ok(None);
@@ -198,5 +203,21 @@ impl Restores for Archive {
 
     fn recover_by(&self, order: Option<OpenOrder>) -> Result<(), String> {
         self.recover_in_place(order)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::increments::tests::chain_from_summaries;
+    use super::*;
+
+    #[test]
+    fn a_chain_from_wal_summaries_seeds_no_standby() {
+        let entries = chain_from_summaries();
+        let eligible: Vec<bool> = entries
+            .iter()
+            .map(|entry| can_seed_standby(entry, &entries, 18))
+            .collect();
+        assert_eq!(eligible, [true, false, false]);
     }
 }

@@ -128,6 +128,7 @@ impl From<Evidence> for DrillOutcome {
             newest_epoch: found.newest_epoch,
             newest_epoch_at: found.newest_epoch_at,
             query_rows: found.query_rows,
+            warnings: found.warnings,
             repository: found.repository,
             which: found.which,
             canary_unix_ms: found.canary_unix_ms,

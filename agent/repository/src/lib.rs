@@ -16,6 +16,7 @@
 //! | `inventory`, `given_up` | which segments are there, which are missing, and which belong to a line; which were let go of |
 //! | `tar`, `backup`, `catalogue`, `take_up` | base backups; one whose writer died between the repositories |
 //! | `blocks`, `uploads`, `part_reader` | block indexes: incremental and resumed backups, delta restores; parallel transfers |
+//! | `unreliable` | incremental backups from defective WAL summaries |
 //! | `tablespaces`, `tablespace_records` | where they were, and where a restore puts them; WAL that makes one |
 //! | `wal_records`, `whereabouts` | the records in a segment; where among them the target of a restore is |
 //! | `dump`, `dump_folder` | logical dumps; those of several files |
@@ -88,6 +89,7 @@ mod take_up;
 mod tar;
 mod timestamp;
 mod unpack;
+mod unreliable;
 mod uploads;
 mod verify;
 mod wal;
@@ -136,6 +138,7 @@ pub use timestamp::{
     show_exactly as show_time_exactly,
 };
 pub use unpack::{Destination, Unpacked, restore, restore_into, restore_over};
+pub use unreliable::{Unreliable, unreliable};
 pub use verify::{Finding, Share, Verified, Wrong, mend, mend_segment, verify};
 pub use wal::{Fetched, Source, Stored, WalFileContent};
 pub use wal_check::{Damage, Fault};

@@ -337,6 +337,9 @@ async fn plan_with(
     let sizes = sizes(&chain);
     let entry = chain.last().map(|entry| (*entry).clone());
     let entry = entry.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
+    if let Some(warning) = repository::unreliable(entries, &entry.id) {
+        eprintln!("warning: {warning}");
+    }
     if entry.damaged_pages {
         eprintln!(
             "warning: backup \"{}\" contains pages with invalid checksums; use --backup to choose another",

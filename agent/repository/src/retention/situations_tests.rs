@@ -28,6 +28,7 @@ pub(super) fn backup(id: &str, timeline: u32, hour: u64) -> Catalogue {
     let ended = i64::try_from(hour).expect("an hour") * HOUR + HOUR / 2;
     let mut made = entry(id, timeline, hour * MIB + 40, hour * MIB + 400, ended);
     made.stored_bytes = 7;
+    made.server_version = 170_012;
     made
 }
 
@@ -238,6 +239,20 @@ fn the_newest_backup_without_damaged_pages_stays() {
         entry.damaged_pages = ["b5", "b6"].contains(&entry.id.as_str());
     }
     assert_eq!(scene.outcome(&last(1)).0, "b4 b6");
+}
+
+#[test]
+fn the_wal_since_the_last_reliable_backup_stays() {
+    let mut scene = week();
+    scene.backups = vec![backup("f1", 1, 10), increment("i1", "f1", 20)];
+    let daily = Policy {
+        daily: 1,
+        ..Policy::default()
+    };
+    let deleted_wal = |scene: &Scene| scene.outcome(&daily).1;
+    assert_eq!(deleted_wal(&scene), [(1, 0, 9), (1, 11, 19)]);
+    scene.backups[1].server_version = 170_010;
+    assert_eq!(deleted_wal(&scene), [(1, 0, 9)]);
 }
 
 #[test]

@@ -167,7 +167,11 @@ impl Docket<'_> {
         let proven = |entry: &Catalogue| self.facts.proofs.iter().any(|proof| proof.backup == entry.id);
         let proven_on_line = self.newest(|entry| proven(entry) && self.on_current_line(entry));
         let newest_proven = proven_on_line.or_else(|| self.newest(proven));
-        let intact = self.newest(|entry| !entry.damaged_pages && self.on_current_line(entry));
+        let intact = self.newest(|entry| {
+            !entry.damaged_pages
+                && self.on_current_line(entry)
+                && crate::unreliable(self.facts.backups, &entry.id).is_none()
+        });
         for id in newest.into_iter().chain(on_line).chain(intact) {
             self.keep(&id, Reason::Newest);
         }

@@ -25,6 +25,7 @@ use crate::inventory::{Inventory, inventory};
 use crate::layout::Line;
 use crate::repository::Repository;
 use crate::store::Listed;
+use crate::unreliable::unreliable;
 use reading::Reading;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +110,8 @@ pub struct Verified {
     /// Of these, pages of relations with the right checksum.
     pub pages: u64,
     pub findings: Vec<Finding>,
+    /// Intact backups that may still restore wrong rows.
+    pub warnings: Vec<String>,
 }
 
 /// Verifies one line of a repository, or a share of it, or one backup with its WAL. `progress` is told how many bytes were
@@ -164,6 +167,10 @@ pub async fn verify(
     let verified = Verified {
         all_objects: all.len() as u64,
         all_stored_bytes: all.iter().map(|listed| listed.bytes).sum(),
+        warnings: wanted
+            .iter()
+            .filter_map(|entry| Some(unreliable(&entries, &entry.id)?.to_string()))
+            .collect(),
         ..Verified::default()
     };
     let reading = Reading {

@@ -44,6 +44,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 }
 
 fn end(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> {
+    for warning in &outcome.warnings {
+        eprintln!("warning: {warning}");
+    }
     if !outcome.succeeded {
         return Err(Failure::refused(
             "drill-failed",

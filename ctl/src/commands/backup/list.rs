@@ -6,6 +6,7 @@ use crate::repositories::{Opened, Which, refused};
 use crate::wall_time::{span, utc};
 use repository::{
     Catalogue, Hole, Inventory, Pin, Proof, Tablespace, chain, inventory_for_all, marked, pins, proofs,
+    unreliable,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -38,6 +39,8 @@ struct Shown<'a> {
     proven_unix_ms: Option<i64>,
     pins: Vec<Pin>,
     damaged_pages: bool,
+    /// Why the backup may restore wrong rows.
+    warning: Option<String>,
 }
 
 /// What lies beside the backups.
@@ -64,6 +67,9 @@ impl Shown<'_> {
         let mut notes = Vec::new();
         if self.damaged_pages {
             notes.push("damaged pages".to_owned());
+        }
+        if self.warning.is_some() {
+            notes.push("may restore wrong rows".to_owned());
         }
         if let Some(parent) = self.parent {
             notes.push(format!("incremental, based on {parent}"));
@@ -110,6 +116,7 @@ fn shown<'a>(entry: &'a Catalogue, all: &[Catalogue], there: &Inventory, notes: 
         server_version: entry.server_version,
         missing_wal,
         damaged_pages: entry.damaged_pages,
+        warning: unreliable(all, &entry.id).map(|found| found.to_string()),
         tablespaces: &entry.tablespaces,
         parent: entry.parent.as_deref(),
         expires_unix_ms: notes.going.get(&entry.id).copied(),
@@ -139,6 +146,9 @@ pub async fn list(format: Format, which: &Which) -> Result<(), Failure> {
         .iter()
         .map(|entry| shown(entry, &entries, &there, &notes))
         .collect();
+    if let Some(newest) = all.iter().rev().find_map(|backup| backup.warning.as_ref()) {
+        eprintln!("warning: {newest}");
+    }
     if format == Format::Json {
         return output::json(&all);
     }
@@ -176,6 +186,9 @@ pub async fn show(format: Format, which: &Which, id: &str) -> Result<(), Failure
     })?;
     let notes = Notes::read(&opened).await?;
     let backup = shown(entry, &entries, &there, &notes);
+    if let Some(warning) = &backup.warning {
+        eprintln!("warning: {warning}");
+    }
     if format == Format::Json {
         return output::json(&backup);
     }

@@ -70,6 +70,11 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         Format::Json => output::json(&done)?,
         Format::Table => done.iter().try_for_each(print)?,
     }
+    for one in &done {
+        for warning in &one.verified.warnings {
+            eprintln!("warning: repository \"{}\": {warning}", one.repository);
+        }
+    }
     let all = done.iter().flat_map(|one| &one.verified.findings);
     let left = all.filter(|finding| finding.mended_from.is_none()).count();
     if left == 0 {

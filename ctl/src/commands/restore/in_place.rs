@@ -37,7 +37,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             target: Some(wire(args)?),
             ..order("step")
         };
-        ask(&session, &cluster, to).await?;
+        let planned = ask(&session, &cluster, to).await?;
+        planned.lines.iter().for_each(|line| eprintln!("{line}"));
         return follow(globals, &session, &cluster).await;
     }
     if args.abort {
