@@ -12,19 +12,24 @@ pub(super) struct Started {
 }
 
 impl Job {
+    /// `previous` has the parts of an earlier attempt of this job.
     pub(super) async fn start(
         &self,
         repositories: &[Repository],
         line: &Line,
         mut source: SourceFacts,
         max_rate_kb: Option<u32>,
+        previous: Option<Interrupted>,
     ) -> Result<Started, String> {
         let config = &self.archive.config;
         let mut chain = self
             .chain(repositories, line)
             .await
             .map_err(|error| error.to_string())?;
-        let interrupted = self.interrupted(repositories, line).await;
+        let interrupted = match previous {
+            Some(previous) => Some(previous),
+            None => self.interrupted(repositories, line).await,
+        };
         let follows = |source: &SourceFacts, chain: &[Catalogue]| {
             let mut foreign = chain.iter().filter(|entry| entry.node != config.node);
             !source.standby || foreign.all(|entry| entry.stop <= source.min_recovery)

@@ -12,7 +12,7 @@ use agent_ports::wall_time::stamp;
 use futures::future::BoxFuture;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
-use repository::{Catalogue, Line, Repository, take_up};
+use repository::{Catalogue, ControlCheck, Line, Repository, take_up};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -31,6 +31,9 @@ const LOOK_LONGEST: Duration = Duration::from_secs(10);
 
 /// How long a backup waits for an unavailable object store.
 const OUTAGE: Duration = Duration::from_secs(900);
+
+/// How often the server is copied before an invalid control file fails the backup.
+const CONTROL_FILE_ATTEMPTS: u32 = 3;
 
 /// The backup that is under way or was last.
 #[derive(Default)]
@@ -275,30 +278,53 @@ impl Job {
         facts: SourceFacts,
         max_rate_kb: Option<u32>,
     ) -> Result<Catalogue, String> {
-        let Started {
-            mut writer,
-            mut stream,
-        } = self.start(repositories, line, facts, max_rate_kb).await?;
-        writer.tolerate_outages(OUTAGE);
-        let (mut told, mut received) = (Instant::now(), 0);
-        while let Some(piece) = stream.next().await? {
-            received += piece.len() as u64;
-            if let Err(error) = writer.write(&piece).await {
-                return Err(error.to_string());
-            }
-            if told.elapsed() >= TELL {
-                told = Instant::now();
-                let done = writer.progress();
-                if let Some(claimed) = &self.claimed {
-                    let kind = ProcedureKind::Job(DutyKind::Backup);
-                    claimed.meters.update(kind, WorkUnit::Bytes, received, None);
+        let (mut previous, mut attempt) = (None, 1);
+        let (mut writer, mut stream) = loop {
+            let Started {
+                mut writer,
+                mut stream,
+            } = self
+                .start(repositories, line, facts, max_rate_kb, previous)
+                .await?;
+            writer.tolerate_outages(OUTAGE);
+            let (mut told, mut received) = (Instant::now(), 0);
+            while let Some(piece) = stream.next().await? {
+                received += piece.len() as u64;
+                if let Err(error) = writer.write(&piece).await {
+                    return Err(error.to_string());
                 }
-                self.tell(|progress| {
-                    progress.bytes = done.bytes;
-                    progress.stored_bytes = done.stored_bytes;
-                });
+                if told.elapsed() >= TELL {
+                    told = Instant::now();
+                    let done = writer.progress();
+                    if let Some(claimed) = &self.claimed {
+                        let kind = ProcedureKind::Job(DutyKind::Backup);
+                        claimed.meters.update(kind, WorkUnit::Bytes, received, None);
+                    }
+                    self.tell(|progress| {
+                        progress.bytes = done.bytes;
+                        progress.stored_bytes = done.stored_bytes;
+                    });
+                }
             }
-        }
+            let can_repeat = attempt < CONTROL_FILE_ATTEMPTS && (self.archive.sight)().packs_backups;
+            match writer.check_control_file() {
+                ControlCheck::Valid => break (writer, stream),
+                ControlCheck::Torn if can_repeat => tracing::warn!(
+                    backup = self.id,
+                    "file \"global/pg_control\" has an incorrect checksum; repeating the base backup"
+                ),
+                ControlCheck::Torn | ControlCheck::Unrecognized => {
+                    return Err(
+                        "the server sent an invalid \"global/pg_control\"; check that node's disk, and \
+                         repeat the backup"
+                            .to_owned(),
+                    );
+                }
+            }
+            drop(stream);
+            previous = Some(writer.interrupt().await.map_err(|error| error.to_string())?);
+            attempt += 1;
+        };
         let warnings =
             damaged_pages::describe(self.archive.source.as_ref(), stream.checksum_failures()).await;
         if let Some(first) = warnings.first() {

@@ -2,9 +2,11 @@
 
 use crate::blocks::{BlockMap, Interrupted, MANIFEST, Mode, Splitter};
 use crate::catalogue::{Blocks, Catalogue, hash_of};
+use crate::control_file::ControlCheck;
 use crate::envelope::{CONTENT_MAX, Kind, hash};
 use crate::error::Error;
 use crate::layout::Line;
+use crate::over::CONTROL_FILE;
 use crate::repository::Repository;
 use crate::store::WRITE_MAX;
 use crate::tablespaces;
@@ -160,6 +162,7 @@ impl BackupWriter {
             readers: Readers {
                 splitter,
                 manifest: ManifestCatcher::default(),
+                control_file: Vec::new(),
             },
             bytes: 0,
             damaged_pages: false,
@@ -207,6 +210,32 @@ impl BackupWriter {
         Ok(())
     }
 
+    /// Checks the control file that the archive contained.
+    #[must_use]
+    pub fn check_control_file(&self) -> ControlCheck {
+        ControlCheck::of(&self.readers.control_file)
+    }
+
+    /// Stores the remaining parts without finishing the backup, so that another attempt can reuse them.
+    ///
+    /// # Errors
+    /// A part could not be written.
+    pub async fn interrupt(mut self) -> Result<Interrupted, Error> {
+        self.flush().await?;
+        Ok(Interrupted {
+            id: self.facts.id,
+            parts: std::mem::take(&mut self.uploads.parts),
+            stored_bytes: self.uploads.stored_bytes,
+        })
+    }
+
+    async fn flush(&mut self) -> Result<(), Error> {
+        self.readers.splitter.cut();
+        self.send().await?;
+        self.readers.splitter.spare.clear();
+        self.uploads.settle(&self.stores).await
+    }
+
     /// The archive is over: waits until all of it is durable, and writes the entry of the catalogue. Whether the backup is
     /// complete then depends on its WAL: [`Catalogue::lacks`].
     ///
@@ -214,10 +243,7 @@ impl BackupWriter {
     /// A part or the entry could not be written, or the archive was cut off. What was written stays without an entry.
     pub async fn finish(mut self, ended_ms: i64) -> Result<Catalogue, Error> {
         self.walker.finish().map_err(|why| self.stores.refused(why))?;
-        self.readers.splitter.cut();
-        self.send().await?;
-        self.readers.splitter.spare.clear();
-        self.uploads.settle(&self.stores).await?;
+        self.flush().await?;
         let range = self.readers.manifest.range();
         let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
         let (line, id) = (&self.facts.line, &self.facts.id);
@@ -308,6 +334,7 @@ impl BackupWriter {
 struct Readers {
     splitter: Splitter,
     manifest: ManifestCatcher,
+    control_file: Vec<u8>,
 }
 
 impl Visitor for Readers {
@@ -317,6 +344,9 @@ impl Visitor for Readers {
     }
 
     fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
+        if entry.path == CONTROL_FILE {
+            self.control_file.extend_from_slice(piece);
+        }
         self.manifest.content(entry, piece)?;
         self.splitter.content(entry, piece)
     }

@@ -16,6 +16,7 @@
 //! | `inventory`, `given_up` | which segments are there, which are missing, and which belong to a line; which were let go of |
 //! | `tar`, `backup`, `catalogue`, `take_up` | base backups; one whose writer died between the repositories |
 //! | `blocks`, `uploads`, `part_reader` | block indexes: incremental and resumed backups, delta restores; parallel transfers |
+//! | `control_file` | the CRC of `pg_control` in a base backup |
 //! | `unreliable` | incremental backups from defective WAL summaries |
 //! | `tablespaces`, `tablespace_records` | where they were, and where a restore puts them; WAL that makes one |
 //! | `wal_records`, `whereabouts` | the records in a segment; where among them the target of a restore is |
@@ -45,6 +46,7 @@ mod cipher;
 mod cloud;
 mod codec;
 mod config;
+mod control_file;
 mod copy;
 #[cfg(test)]
 mod deaths_tests;
@@ -108,6 +110,7 @@ pub use catalogue::{Blocks, Catalogue, Part, backups, chain, complete, manifest_
 pub use cipher::Secret;
 pub use codec::Codec;
 pub use config::{Place, RepositoryConfig};
+pub use control_file::ControlCheck;
 pub use copy::{Copied, LeftOut, copy};
 pub use dump::{Dump, DumpWriter, Format as DumpFormat, dumps, forget_dumps, read_dump};
 pub use dump_folder::{read_folder, write_folder};

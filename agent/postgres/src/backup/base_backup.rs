@@ -3,6 +3,7 @@
 use super::program_copy::CHECKSUM_FAILURE;
 use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
+use crate::data_directory::control_file;
 use crate::processes::program::Program;
 use crate::{Instance, PgError, data_directory::durable_file};
 use agent_core::view::Upstream;
@@ -60,6 +61,7 @@ impl Instance {
         }
         let place = copied?;
         self.refused_resumes().store(0, Ordering::Relaxed);
+        control_file::check_copy(&place)?;
         if from.outside {
             self.complete_configuration(&place)?;
         }

@@ -64,6 +64,21 @@ pub fn read(data_dir: &Path) -> Result<Option<ControlData>, PgError> {
     Err(PgError::ControlFile { path, why })
 }
 
+/// Checks the control file of a copy before it becomes the data directory. The source may have sent the file while a
+/// checkpoint overwrote it.
+pub(crate) fn check_copy(place: &Path) -> Result<(), PgError> {
+    let why = match read(place) {
+        Ok(Some(_)) => return Ok(()),
+        Ok(None) => "the file is missing".to_owned(),
+        Err(PgError::ControlFile { why, .. }) => why,
+        Err(error) => return Err(error),
+    };
+    Err(PgError::Unusable {
+        path: place.to_owned(),
+        why: format!("the copy has an invalid control file: {why}"),
+    })
+}
+
 fn is_absence(error: &std::io::Error) -> bool {
     matches!(
         error.kind(),
@@ -241,6 +256,19 @@ mod tests {
                 "a flip at byte {at} went unnoticed"
             );
         }
+    }
+
+    #[test]
+    fn a_copy_needs_a_valid_control_file() {
+        let place = tempfile::tempdir().expect("a directory");
+        assert!(check_copy(place.path()).is_err());
+        std::fs::create_dir(place.path().join("global")).expect("a directory");
+        let mut bytes = sample(1800, offset::CRC_18);
+        std::fs::write(path_in(place.path()), &bytes).expect("a file");
+        check_copy(place.path()).expect("valid");
+        bytes[offset::REDO] ^= 1;
+        std::fs::write(path_in(place.path()), &bytes).expect("a file");
+        assert!(matches!(check_copy(place.path()), Err(PgError::Unusable { .. })));
     }
 
     #[test]

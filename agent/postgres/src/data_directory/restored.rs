@@ -84,6 +84,7 @@ impl Instance {
         })?;
         let instance = self.clone();
         let finishing = tokio::task::spawn_blocking(move || {
+            crate::data_directory::control_file::check_copy(&place)?;
             for name in LEFT_OUT {
                 crate::data_directory::durable_file::remove(&place.join(name))?;
             }

@@ -5,6 +5,8 @@ use crate::backup::{BackupFacts, BackupWriter, Reuse};
 use crate::catalogue::{Catalogue, backups, chain};
 use crate::codec::Codec;
 use crate::config::RepositoryConfig;
+use crate::control_file::ControlCheck;
+use crate::control_file::tests::control_file;
 use crate::layout::Line;
 use crate::repository::Repository;
 use crate::tar::tests::entry;
@@ -472,4 +474,38 @@ async fn a_lost_index_is_reported_and_does_not_prevent_restoring_a_full_backup()
     rig.restores_as(&full, &before).await;
     assert!(rig.restore(&next, "next", false, None).await.is_err());
     assert!(!rig.path("next/global/pg_control").exists());
+}
+
+#[tokio::test]
+async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
+    let rig = Rig::new(Codec::Zstd, true).await;
+    let mut valid = data(20);
+    valid.insert("global/pg_control".to_owned(), control_file(1800, 292));
+    let mut torn = valid.clone();
+    torn.get_mut("global/pg_control").expect("control file")[40] ^= 1;
+    for (id, parent) in [("full", None), ("next", Some("full"))] {
+        let mut writer = rig.writer(id, "n1", parent, Reuse::default()).await;
+        for piece in archive(&torn).chunks(101) {
+            writer.write(piece).await.expect("writes");
+        }
+        assert_eq!(writer.check_control_file(), ControlCheck::Torn);
+        let reuse = Reuse {
+            interrupted: Some(writer.interrupt().await.expect("stores")),
+            ..Reuse::default()
+        };
+        let mut writer = rig.writer(id, "n1", parent, reuse).await;
+        writer.write(&archive(&valid)).await.expect("writes");
+        assert_eq!(writer.check_control_file(), ControlCheck::Valid);
+        let backup = writer.finish(2).await.expect("finishes");
+        rig.restores_as(&backup, &valid).await;
+    }
+    assert_eq!(rig.unsound().await, [""; 0]);
+
+    // Earlier releases stored the file unchecked.
+    rig.plain("old-full", None, &torn).await;
+    rig.plain("old-next", Some("full"), &torn).await;
+    assert_eq!(
+        rig.unsound().await,
+        ["old-full", "old-next"].map(|id| rig.line.backup(id))
+    );
 }

@@ -1,5 +1,6 @@
 //! Checksums of the pages of a base backup, as the server computes them.
 
+use crate::control_file::ControlCheck;
 use crate::tar::Entry;
 use agent_core::pg::Lsn;
 use agent_core::pg::page::{PAGE, PAGES_OF_FILE, first_page, is_intact};
@@ -98,6 +99,10 @@ impl Pages {
                     .push(format!("page {} of {path}", number % PAGES_OF_FILE));
             }
         }
+    }
+
+    pub(super) fn has_torn_control_file(&self) -> bool {
+        ControlCheck::of(&self.control) == ControlCheck::Torn
     }
 
     pub(super) fn say(self) -> PagesSay {

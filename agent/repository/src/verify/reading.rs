@@ -211,6 +211,9 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
                 }
                 unsound.extend(content.files.differences().into_iter().take(NAMED));
             }
+            if content.pages.has_torn_control_file() {
+                unsound.push("file \"global/pg_control\" has an incorrect checksum".to_owned());
+            }
             match content.pages.say() {
                 PagesSay::Right(pages) => self.verified.pages += pages,
                 PagesSay::NoChecksums => {}

@@ -1,0 +1,65 @@
+//! Checks the CRC of `pg_control` in a base backup.
+//!
+//! Some PostgreSQL versions read the file for a backup while a checkpoint overwrites it. The manifest then has the checksum
+//! of the torn content, and the restored server does not start.
+
+/// The offset of `pg_control_version`.
+const VERSION_AT: usize = 8;
+
+/// The result of checking a control file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ControlCheck {
+    Valid,
+    /// The CRC is incorrect.
+    Torn,
+    /// The file is missing, or is not a control file of PostgreSQL 13 to 18.
+    Unrecognized,
+}
+
+impl ControlCheck {
+    pub(crate) fn of(content: &[u8]) -> ControlCheck {
+        let word = |at: usize| Some(u32::from_le_bytes(*content.get(at..)?.first_chunk()?));
+        let crc_at = match word(VERSION_AT) {
+            Some(1300 | 1700) => 288,
+            Some(1800) => 292,
+            _ => return ControlCheck::Unrecognized,
+        };
+        match word(crc_at) {
+            Some(crc) if crc == crc32c::crc32c(&content[..crc_at]) => ControlCheck::Valid,
+            _ => ControlCheck::Torn,
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// A valid control file of database cluster 77.
+    pub(crate) fn control_file(version: u32, crc_at: usize) -> Vec<u8> {
+        let mut content = vec![0; 8192];
+        content[..8].copy_from_slice(&77_u64.to_le_bytes());
+        content[VERSION_AT..][..4].copy_from_slice(&version.to_le_bytes());
+        let crc = crc32c::crc32c(&content[..crc_at]);
+        content[crc_at..][..4].copy_from_slice(&crc.to_le_bytes());
+        content
+    }
+
+    #[test]
+    fn no_changed_or_missing_byte_passes() {
+        for (version, crc_at) in [(1300, 288), (1700, 288), (1800, 292)] {
+            let valid = control_file(version, crc_at);
+            assert_eq!(ControlCheck::of(&valid), ControlCheck::Valid);
+            for at in 0..crc_at + 4 {
+                let mut torn = valid.clone();
+                torn[at] ^= 1;
+                assert_ne!(ControlCheck::of(&torn), ControlCheck::Valid, "{version} {at}");
+                assert_ne!(
+                    ControlCheck::of(&valid[..at]),
+                    ControlCheck::Valid,
+                    "{version} {at}"
+                );
+            }
+        }
+    }
+}
