@@ -28,6 +28,8 @@ pub(super) struct Tally {
     /// The name, and when, ms since 1970.
     pub last_archived: Option<(String, u64)>,
     pub last_error: Option<(String, u64)>,
+    /// The last file that was reported as blocking the archiver.
+    pub blocked_by: Option<String>,
 }
 
 impl Tally {
@@ -76,14 +78,19 @@ pub(super) async fn tell_of_mending(archive: Weak<Archive>, consensus: Arc<dyn C
     }
 }
 
+const REMEDY: &str = "see \"Rejected WAL files\" in docs/repository-maintenance.md";
+
 /// Why a file was not archived.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PushError {
     #[error(transparent)]
     Repository(#[from] Error),
-    #[error("invalid WAL file name \"{0}\"")]
+    /// The content does not match the name. The text names the file and the mismatch.
+    #[error("{0}, and not every repository has an intact copy; {REMEDY}")]
+    Rejected(String),
+    #[error("invalid WAL file name \"{0}\"; {REMEDY}")]
     Name(String),
-    #[error("could not read WAL file \"{name}\": {error}")]
+    #[error("could not read WAL file \"{name}\": {error}; {REMEDY}")]
     Read { name: String, error: std::io::Error },
     #[error("cannot archive WAL file \"{name}\" yet: a later timeline is reserved but has not started")]
     NotKnownYet { name: String },
@@ -100,6 +107,18 @@ pub(super) enum PushError {
 }
 
 impl PushError {
+    /// Whether this one file is the cause, so that every retry fails in the same way.
+    pub(super) fn is_about_file(&self) -> bool {
+        match self {
+            PushError::Rejected(_)
+            | PushError::Name(_)
+            | PushError::Repository(Error::Different { .. } | Error::Damaged { .. }) => true,
+            // PostgreSQL removes the status file of a segment that no longer exists.
+            PushError::Read { error, .. } => error.kind() != std::io::ErrorKind::NotFound,
+            _ => false,
+        }
+    }
+
     /// The repository that does not take anything now, if it is that.
     pub(super) fn broken_repository(&self) -> Option<&str> {
         match self {

@@ -9,6 +9,7 @@
 //! | `command` | what the server is told to run |
 //! | `socket` | answers `pgctl-wal` |
 //! | `push` | one file into every repository, with those that come next looked at ahead |
+//! | `rejected_wal` | a file whose content does not match its name |
 //! | `fetch` | one file for this node's server, from peers or repositories |
 //! | `fetch_policy` | when a standby is helped, and when it is sent back to stream |
 //! | `peers`, `local` | WAL from agent to agent; WAL in this node's own `pg_wal` |
@@ -32,7 +33,7 @@
 //! *Invariant:* nothing here is waited for by the node's loop, the lease or a promotion; it has a runtime of its own.
 //! *Invariant:* a standby's question is answered from memory, and never while its node has pledged or is to be promoted.
 //! *Invariant:* "archived" is said only when every repository has the file, durably; or when an operator's limit was exceeded
-//! and that is known for good.
+//! and that is known for good; or when the file is invalid and no recovery needs it.
 
 mod awaited_wal;
 mod backup_start;
@@ -57,6 +58,7 @@ mod placement;
 mod push;
 mod ready;
 mod recovering;
+mod rejected_wal;
 mod report;
 mod repositories;
 mod restores;
@@ -240,6 +242,12 @@ impl Archive {
         repositories
             .map(|repositories| (line, repositories))
             .map_err(|error| error.to_string())
+    }
+
+    /// The number of damage reports since the agent started.
+    #[must_use]
+    pub fn damage_found(&self) -> u64 {
+        self.pusher.tally().damaged
     }
 
     /// Takes up what the cluster gives this node to do, and tells of the archive. To be called once. `incarnation`: of this

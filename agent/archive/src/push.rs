@@ -35,10 +35,10 @@ const IN_A_HURRY: Duration = Duration::from_secs(1);
 
 /// Archives what it is asked for.
 pub(super) struct Pusher {
-    config: ArchiveConfig,
-    source: Arc<dyn BackupSource>,
-    doors: Arc<Doors>,
-    sight: Arc<dyn Fn() -> Sight + Send + Sync>,
+    pub config: ArchiveConfig,
+    pub source: Arc<dyn BackupSource>,
+    pub doors: Arc<Doors>,
+    pub sight: Arc<dyn Fn() -> Sight + Send + Sync>,
     ahead: Mutex<BTreeMap<String, Ahead>>,
     tally: Mutex<Tally>,
     /// The primary has archived lately, so that it pays to let it go first.
@@ -134,8 +134,22 @@ impl Pusher {
     pub(super) async fn push(self: &Arc<Self>, path: &str) -> Result<(), Arc<PushError>> {
         let name = Path::new(path).file_name().and_then(|name| name.to_str());
         let name = name.and_then(WalName::parse);
-        let name = name.ok_or_else(|| Arc::new(PushError::Name(path.to_owned())))?;
+        let Some(name) = name else {
+            let error = PushError::Name(path.to_owned());
+            self.note_failure(path, &error);
+            return Err(Arc::new(error));
+        };
         let pushing = self.take_or_begin(name);
+        // Only now is the file known to be final: the server has asked for it.
+        let pushing = async move {
+            let outcome = pushing.await;
+            match outcome.as_ref().map_err(Arc::as_ref) {
+                Err(PushError::Rejected(rejection)) => {
+                    self.resolve_rejected(name, rejection).await.map_err(Arc::new)
+                }
+                _ => outcome,
+            }
+        };
         let (next, segments) = {
             let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
             backlog.after(&self.config.data_dir, name, AHEAD)
@@ -174,7 +188,7 @@ impl Pusher {
                 if let Some(broken) = error.broken_repository() {
                     self.carry_on(broken);
                 }
-                self.lock_tally().failed(&error, now_ms);
+                self.note_failure(&name.to_string(), &error);
                 // These are expected while the agent starts or stops, or the primary changes.
                 let expected = matches!(
                     *error,
@@ -187,6 +201,22 @@ impl Pusher {
                 }
                 Err(error)
             }
+        }
+    }
+
+    /// Counts a failure. If the file itself is the cause, retries do not help, so that is reported once for each file.
+    fn note_failure(&self, file: &str, error: &PushError) {
+        let mut tally = self.lock_tally();
+        tally.failed(error, stamp().0);
+        let is_new =
+            error.is_about_file() && tally.blocked_by.replace(file.to_owned()).as_deref() != Some(file);
+        drop(tally);
+        if is_new {
+            let node = &self.config.node;
+            self.report_damage(
+                "wal-rejected",
+                format!("{node}: WAL archiving is blocked: {error}"),
+            );
         }
     }
 
@@ -307,7 +337,7 @@ impl Pusher {
         ))
     }
 
-    fn path(&self, name: WalName) -> std::path::PathBuf {
+    pub(super) fn path(&self, name: WalName) -> std::path::PathBuf {
         self.config.data_dir.join("pg_wal").join(name.to_string())
     }
 
@@ -328,7 +358,8 @@ impl Pusher {
                     name: name.to_string(),
                     error,
                 })?;
-            let file = WalFileContent::check(name, system_id, content)?;
+            let file = WalFileContent::check(name, system_id, content)
+                .map_err(|error| PushError::Rejected(error.to_string()))?;
             Ok::<_, PushError>((file.damage(), file))
         });
         let (damage, file) = reading.await.map_err(|_| PushError::GivenUp)??;
@@ -435,7 +466,7 @@ impl Pusher {
     }
 
     /// Whether it lies beyond a fork; `None` if that cannot be told yet.
-    async fn is_diverged(
+    pub(super) async fn is_diverged(
         &self,
         timeline: TimelineId,
         end: Lsn,
@@ -513,7 +544,7 @@ async fn history_in(
     }
 }
 
-fn wall_clock() -> String {
+pub(super) fn wall_clock() -> String {
     let since = now().duration_since(UNIX_EPOCH).unwrap_or_default();
     show_time(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }

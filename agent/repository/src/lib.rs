@@ -125,7 +125,7 @@ pub use listing::{GapSearch, inventory_for, inventory_for_all, inventory_from};
 pub use marks::{Pin, Proof, pin, pins, proofs, unpin};
 pub use over::is_interrupted;
 pub use owner::{Owner, claim, owner, take_over};
-pub use page_header::{SegmentFacts, check_segment};
+pub use page_header::{SegmentFacts, check_segment, has_pages_of};
 pub use plan::{Plan, Target, Unplannable, Wish, plan};
 pub use read_ahead::ReadAhead;
 pub use recovery::{LastSegment, RecoveryOrder};

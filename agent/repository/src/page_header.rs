@@ -7,6 +7,8 @@ use agent_core::pg::SystemId;
 /// `XLP_LONG_HEADER`: the first page of each segment has the long header.
 const LONG_HEADER: u16 = 2;
 const HEADER_BYTES: usize = 40;
+/// The smallest WAL page size that PostgreSQL can be built with.
+const SMALLEST_PAGE: usize = 1024;
 
 /// What a segment's first page says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +34,14 @@ pub fn check_segment(segment: Segment, system_id: SystemId, content: &[u8]) -> R
         return Err(refused(segment, why));
     }
     Ok(facts)
+}
+
+/// Whether any page of `content` has the address that it would have in `segment`. A recycled or preallocated file has none.
+#[must_use]
+pub fn has_pages_of(segment: Segment, segment_bytes: u64, content: &[u8]) -> bool {
+    let addresses = (segment.start(segment_bytes).0..=u64::MAX).step_by(SMALLEST_PAGE);
+    let mut pages = content.chunks(SMALLEST_PAGE).zip(addresses);
+    pages.any(|(page, address)| page.get(8..16) == Some(&address.to_le_bytes()[..]))
 }
 
 fn refused(segment: Segment, why: String) -> Error {

@@ -214,6 +214,32 @@ impl Repository {
         }
     }
 
+    /// Saves a file that failed [`WalFileContent::check`] in quarantine, and returns its key. Safe to repeat.
+    ///
+    /// # Errors
+    /// The object could not be written.
+    pub async fn quarantine_wal(
+        &self,
+        name: WalName,
+        content: Vec<u8>,
+        source: &Source,
+    ) -> Result<String, Error> {
+        let file = WalFileContent {
+            name,
+            hash: hash(&content).into(),
+            content: Arc::new(content),
+            segment_bytes: 0,
+        };
+        let key = source
+            .line
+            .quarantine(&name.to_string(), &source.node, &file.hash);
+        self.write(key.clone(), &file, source).await?;
+        match self.same_content(&key, &file).await? {
+            None => Ok(key),
+            Some(_) => Err(self.damaged(&key, "content does not match the hash in its name")),
+        }
+    }
+
     /// Whether a file is archived already, with this very content.
     ///
     /// # Errors

@@ -2,4 +2,5 @@
 
 mod kills;
 mod questions;
+mod rejected;
 mod server;

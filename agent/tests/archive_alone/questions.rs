@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-fn place() -> (TempDir, Place) {
+pub fn place() -> (TempDir, Place) {
     let folder = quick_folder();
     let place = Place {
         folder: folder.path().to_owned(),
@@ -19,7 +19,7 @@ fn place() -> (TempDir, Place) {
     (folder, place)
 }
 
-fn holder() -> Sight {
+pub fn holder() -> Sight {
     Sight {
         holds: true,
         cluster_id: "c".to_owned(),
@@ -27,13 +27,13 @@ fn holder() -> Sight {
     }
 }
 
-fn block_on<T>(work: impl Future<Output = T>) -> T {
+pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(work)
 }
 
 /// Puts a segment into every repository, as another node would.
-fn put(place: &Place, number: u64) {
+pub fn put(place: &Place, number: u64) {
     block_on(async {
         for config in place.repositories() {
             let repository = Repository::open(&config).await.expect("opens");
@@ -50,7 +50,7 @@ fn put(place: &Place, number: u64) {
     });
 }
 
-fn has(place: &Place, number: u64) -> bool {
+pub fn has(place: &Place, number: u64) -> bool {
     block_on(async {
         let repository = Repository::open(&place.repositories()[1]).await.expect("opens");
         let fetched = repository
@@ -60,7 +60,7 @@ fn has(place: &Place, number: u64) -> bool {
     })
 }
 
-fn wait_for(what: &str, condition: impl Fn() -> bool) {
+pub fn wait_for(what: &str, condition: impl Fn() -> bool) {
     let begun = Instant::now();
     while !condition() {
         assert!(begun.elapsed() < PATIENCE, "{what}");

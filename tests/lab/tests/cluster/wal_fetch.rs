@@ -238,3 +238,68 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     scene.end().await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archiving() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "crossing")
+        .repository(&place(&lab)?)
+        .parameter("max_wal_size", "64MB")
+        .parameter("min_wal_size", "64MB")
+        .build()?;
+    let first = cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster
+        .pgctl_ok(&["config", "set", "slot_budget_bytes=64MB"])
+        .await?;
+    let mut others = cluster.names();
+    others.retain(|name| *name != first);
+    let (next, late) = (others[0].clone(), others[1].clone());
+
+    // The standby then has recycled segments.
+    until_wal_is_removed(&cluster, &first, &[&late]).await?;
+    cluster.node_mut(&late).power_off()?;
+    let switchover = ["switchover", "--to", &next, "--yes"];
+    wait_until("the switchover succeeds", RECOVERY, || {
+        cluster.pgctl_ok(&switchover)
+    })
+    .await?;
+    until_wal_is_removed(&cluster, &next, &[&first, &next]).await?;
+    cluster.node_mut(&late).start().await?;
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    until_wal_is_removed(&cluster, &next, &[&late]).await?;
+
+    let log = fs::read_to_string(cluster.node(&late).log_path())?;
+    ensure!(
+        log.contains("skipping a recycled WAL segment"),
+        "the standby had no recycled segment at the fork"
+    );
+    for kind in ["wal-rejected", "wal-damaged"] {
+        assert_eq!(events(&cluster, kind).await?, [""; 0]);
+    }
+    Ok(())
+}
+
+/// Writes WAL until `nodes` have removed every segment up to the primary's current one, on all timelines.
+async fn until_wal_is_removed(cluster: &Cluster, primary: &str, nodes: &[&str]) -> Result<()> {
+    let primary = cluster.node(primary).pg_address()?;
+    let current = sql::value(primary, "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 9)").await?;
+    let left = format!(
+        "SELECT count(*) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{{24}}$' AND substr(name, 9) <= '{current}' COLLATE \"C\""
+    );
+    for node in nodes {
+        let address = cluster.node(node).pg_address()?;
+        wait_until(&format!("{node} has removed {current}"), RECOVERY, || async {
+            for _ in 0..3 {
+                sql::query(primary, "SELECT pg_logical_emit_message(true, 'lab', 'x')").await?;
+                sql::query(primary, "SELECT pg_switch_wal()").await?;
+            }
+            for address in [primary, address] {
+                sql::query(address, "CHECKPOINT").await?;
+            }
+            ensure!(sql::value(address, &left).await? == "0", "old segments remain");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
