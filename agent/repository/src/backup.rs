@@ -47,11 +47,9 @@ pub struct Progress {
 /// The stored blocks that a backup builds on.
 #[derive(Debug, Clone, Default)]
 pub struct Reuse {
-    /// The parent with its ancestors, oldest first. They must have block indexes unless `by_server` is set.
+    /// The parent with its ancestors, oldest first. They must have block indexes.
     pub chain: Vec<Catalogue>,
-    /// The server sends only the changes since the parent.
-    pub by_server: bool,
-    /// This backup's ID must be that one's. Not with `by_server`.
+    /// This backup's ID must be that one's.
     pub interrupted: Option<Interrupted>,
     /// The chain is in this server's timeline history, and this backup ends after all of it. A page that another node
     /// stored with the same LSN then differs only in hint bits that are valid here too.
@@ -69,7 +67,7 @@ pub struct BackupWriter {
     uploads: Uploads,
     walker: Walker,
     readers: Readers,
-    /// `None` if the parent has no block indexes, so that this backup's would be incomplete.
+    /// `None` if the parent's block indexes are not known, so that this backup's would be incomplete.
     blocks: Option<Blocks>,
     bytes: u64,
     damaged_pages: bool,
@@ -81,16 +79,7 @@ impl BackupWriter {
     /// # Errors
     /// A data key cannot be written.
     pub async fn begin(repositories: &[Repository], facts: BackupFacts) -> Result<BackupWriter, Error> {
-        let by_server = facts.parent.is_some();
-        BackupWriter::reusing(
-            repositories,
-            facts,
-            Reuse {
-                by_server,
-                ..Reuse::default()
-            },
-        )
-        .await
+        BackupWriter::reusing(repositories, facts, Reuse::default()).await
     }
 
     /// Begins a backup that stores only the blocks that `reuse` does not have.
@@ -102,15 +91,9 @@ impl BackupWriter {
         facts: BackupFacts,
         reuse: Reuse,
     ) -> Result<BackupWriter, Error> {
-        let mut is_indexed = reuse.chain.iter().all(|entry| entry.blocks.is_some());
+        let is_indexed = reuse.chain.last().map(|parent| &parent.id) == facts.parent.as_ref()
+            && reuse.chain.iter().all(|entry| entry.blocks.is_some());
         let mode = match (repositories.first(), reuse.chain.last()) {
-            (Some(repository), Some(parent)) if reuse.by_server && is_indexed => {
-                Mode::ServerIncrement(BlockMap::lengths(repository, parent).await?)
-            }
-            _ if reuse.by_server => {
-                is_indexed = false;
-                Mode::Archive
-            }
             (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
                 // pg_checksums rewrites pages without changing their LSNs.
                 let trusts_lsns = |entry: &Catalogue| {

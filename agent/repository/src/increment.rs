@@ -1,5 +1,7 @@
 //! Incremental backups as PostgreSQL 17 and newer make them: of each file of a relation the pages that changed, in a file
 //! `INCREMENTAL.name`; every other file whole; and nothing of what was dropped.
+//!
+//! Only pgctl 0.3.0 and earlier stored such backups. This module restores them.
 
 use crate::catalogue::Catalogue;
 use crate::tablespaces::LOST_AND_FOUND;
@@ -30,25 +32,25 @@ pub(crate) fn name_of(path: &str) -> Option<String> {
 
 /// The header of an `INCREMENTAL.` file.
 #[derive(Debug)]
-pub(crate) struct Header {
-    pub pages: Vec<u32>,
+struct Header {
+    pages: Vec<u32>,
     /// Pages below this number that are not listed come from the parent.
-    pub truncation: u32,
+    truncation: u32,
 }
 
 impl Header {
     /// Pages of the combined file.
-    pub(crate) fn length(&self) -> u32 {
+    fn length(&self) -> u32 {
         self.truncation.max(self.pages.last().map_or(0, |page| page + 1))
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct HeaderReader(Vec<u8>);
+struct HeaderReader(Vec<u8>);
 
 impl HeaderReader {
     /// Consumes the bytes of `piece` that belong to the header, and returns the header once it is complete.
-    pub(crate) fn take(&mut self, piece: &mut &[u8]) -> Result<Option<Header>, String> {
+    fn take(&mut self, piece: &mut &[u8]) -> Result<Option<Header>, String> {
         while let missing @ 1.. = header_bytes(&self.0)? - self.0.len() {
             if piece.is_empty() {
                 return Ok(None);

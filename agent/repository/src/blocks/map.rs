@@ -81,10 +81,7 @@ impl BlockMap {
     }
 
     /// The number of blocks in each file of `backup`.
-    pub(crate) async fn lengths(
-        repository: &Repository,
-        backup: &Catalogue,
-    ) -> Result<HashMap<Box<str>, u64>, Error> {
+    async fn lengths(repository: &Repository, backup: &Catalogue) -> Result<HashMap<Box<str>, u64>, Error> {
         let items = file_list::read(repository, backup).await?.into_iter();
         let files = items.filter_map(|item| match item.kind {
             ItemKind::File { bytes, .. } => Some((item.path.into(), bytes.div_ceil(BLOCK))),

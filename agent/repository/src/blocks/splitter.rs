@@ -4,10 +4,9 @@ use super::file_list::{Item, ItemKind};
 use super::index::{self, Digest, Run};
 use super::map::BlockMap;
 use super::{BLOCK, MANIFEST};
-use crate::increment::{self, HeaderReader};
 use crate::tar::{Entry, EntryKind, Visitor};
 use agent_core::pg::relation_file;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
 /// The maximum size of a part before compression.
 const PART: usize = 16 << 20;
@@ -17,8 +16,6 @@ const PART: usize = 16 << 20;
 pub(crate) enum Mode {
     /// The archive of a full backup.
     Archive,
-    /// The archive of `BASE_BACKUP INCREMENTAL`. The value has the number of blocks in each file of the parent.
-    ServerIncrement(HashMap<Box<str>, u64>),
     /// Only the blocks that differ from these.
     Changes(BlockMap),
 }
@@ -44,10 +41,6 @@ struct OpenFile {
     path: String,
     bytes: u64,
     is_main_fork: bool,
-    /// Until the header of an `INCREMENTAL.` file is complete.
-    header: Option<HeaderReader>,
-    /// The blocks that an `INCREMENTAL.` file contains.
-    listed: Option<Vec<u32>>,
     known: Vec<Digest>,
     combined: bool,
     /// The number of complete blocks received.
@@ -86,10 +79,10 @@ impl Splitter {
         });
     }
 
-    fn record(&mut self, file: &OpenFile, block: u32, offset: Option<u32>, digest: Digest) {
+    fn record(&mut self, file: &OpenFile, block: u32, offset: u32, digest: Digest) {
         let continues = |run: &Run| {
             let next = run.in_part().map(|range| range.end);
-            run.blocks().end == u64::from(block) && next == offset.map(u64::from) && run.path == file.path
+            run.blocks().end == u64::from(block) && next == Some(u64::from(offset)) && run.path == file.path
         };
         match self.runs.last_mut() {
             Some(run) if continues(run) => run.digests.push(digest),
@@ -97,47 +90,15 @@ impl Splitter {
                 path: file.path.clone(),
                 file_bytes: file.bytes,
                 first: block,
-                offset,
+                offset: Some(offset),
                 digests: vec![digest],
             }),
         }
     }
 
-    /// Consumes header bytes of an `INCREMENTAL.` file from `piece`.
-    fn read_header(&mut self, file: &mut OpenFile, piece: &mut &[u8]) -> Result<(), String> {
-        let Some(reader) = &mut file.header else {
-            return Ok(());
-        };
-        let before = *piece;
-        let header = reader.take(piece)?;
-        self.framing(&before[..before.len() - piece.len()]);
-        let Some(header) = header else { return Ok(()) };
-        file.header = None;
-        file.bytes = u64::from(header.length()) * BLOCK;
-        let in_parent = match &self.mode {
-            Mode::ServerIncrement(lengths) => lengths.get(&*file.path).copied().unwrap_or(0),
-            Mode::Archive | Mode::Changes(_) => 0,
-        };
-        let inherited = header
-            .truncation
-            .min(u32::try_from(in_parent).unwrap_or(u32::MAX));
-        let zeros = Digest::of(&[0; BLOCK as usize], false);
-        for block in inherited..header.length() {
-            if header.pages.binary_search(&block).is_err() {
-                self.record(file, block, None, zeros);
-            }
-        }
-        file.listed = Some(header.pages);
-        Ok(())
-    }
-
-    fn read_blocks(&mut self, file: &mut OpenFile, mut piece: &[u8]) -> Result<(), String> {
+    fn read_blocks(&mut self, file: &mut OpenFile, mut piece: &[u8]) {
         while !piece.is_empty() {
-            let block = match &file.listed {
-                None => Some(file.received),
-                Some(listed) => listed.get(file.received as usize).copied(),
-            };
-            let block = block.ok_or("incremental file has more blocks than its header lists")?;
+            let block = file.received;
             let length = (file.bytes - u64::from(block) * BLOCK).min(BLOCK) as usize;
             if file.pending == 0 && self.buffer.len() + length > PART {
                 self.cut();
@@ -158,10 +119,9 @@ impl Splitter {
                     file.combined = true;
                     self.buffer.truncate(start);
                 }
-                _ => self.record(file, block, Some(start as u32), digest),
+                _ => self.record(file, block, start as u32, digest),
             }
         }
-        Ok(())
     }
 }
 
@@ -185,21 +145,17 @@ impl Visitor for Splitter {
             },
             EntryKind::File if entry.path == MANIFEST => return Ok(()),
             EntryKind::File => {
-                let (combined_name, known) = match &self.mode {
-                    Mode::Archive => (None, Ok(Vec::new())),
-                    Mode::ServerIncrement(_) => (increment::name_of(&entry.path), Ok(Vec::new())),
-                    Mode::Changes(map) => (None, map.digests(&entry.path)),
+                let known = match &self.mode {
+                    Mode::Archive => Ok(Vec::new()),
+                    Mode::Changes(map) => map.digests(&entry.path),
                 };
-                let combined = combined_name.is_some();
-                let path = combined_name.unwrap_or_else(|| entry.path.clone());
+                let path = entry.path.clone();
                 self.file = Some(OpenFile {
                     is_main_fork: relation_file::parse(&path).is_some_and(|file| file.is_main_fork),
                     path,
                     bytes: entry.bytes,
-                    header: combined.then(HeaderReader::default),
-                    listed: None,
                     known: known.map_err(|error| format!("could not read the block hashes: {error}"))?,
-                    combined,
+                    combined: false,
                     received: 0,
                     pending: 0,
                 });
@@ -210,14 +166,12 @@ impl Visitor for Splitter {
         Item { path, kind }.append_to(&mut self.list)
     }
 
-    fn content(&mut self, entry: &Entry, mut piece: &[u8]) -> Result<(), String> {
+    fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), String> {
         let Some(mut file) = self.file.take() else {
             self.framing(piece);
             return Ok(());
         };
-        self.read_header(&mut file, &mut piece)
-            .and_then(|()| self.read_blocks(&mut file, piece))
-            .map_err(|why| format!("{}: {why}", entry.path))?;
+        self.read_blocks(&mut file, piece);
         self.file = Some(file);
         Ok(())
     }
@@ -226,12 +180,6 @@ impl Visitor for Splitter {
         let Some(file) = self.file.take() else {
             return Ok(());
         };
-        let lacks_blocks = file
-            .listed
-            .is_some_and(|listed| listed.len() != file.received as usize);
-        if file.header.is_some() || lacks_blocks {
-            return Err(format!("incremental file \"{}\" is truncated", entry.path));
-        }
         let kind = ItemKind::File {
             bytes: file.bytes,
             mode: entry.mode,

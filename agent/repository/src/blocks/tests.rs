@@ -299,31 +299,34 @@ async fn hint_bits_of_another_node_are_ignored_only_where_that_is_safe() {
 }
 
 #[tokio::test]
-async fn a_server_increment_does_not_revive_truncated_pages() {
-    let rig = Rig::new(Codec::Zstd, false).await;
-    let mut expected = data(6);
-    rig.plain("full", None, &expected).await;
-    expected.get_mut(TABLE).expect("table").truncate(2 * PAGE);
-    rig.plain("short", Some("full"), &expected).await;
-
-    let mut file: Vec<u8> = [0xd3ae_1f0d_u32, 1, 2, 4]
-        .iter()
-        .flat_map(|word| word.to_le_bytes())
-        .collect();
-    file.resize(PAGE, 0);
-    file.extend(page(99, 800));
-    let mut sent = expected.clone();
-    sent.remove(TABLE);
-    sent.insert("base/1/INCREMENTAL.100".to_owned(), file);
-    sent.insert(
-        "backup_label".to_owned(),
-        b"START\nINCREMENTAL FROM LSN: 0/400028\n".to_vec(),
-    );
-    let by_server = Reuse {
-        by_server: true,
-        ..Reuse::default()
+async fn a_released_server_increment_restores_with_a_warning_and_revives_no_truncated_pages() {
+    let directory = tempfile::tempdir().expect("directory");
+    let path = directory.path().join("repository");
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wal-summaries/repository");
+    let mut objects = Data::new();
+    read_tree(&fixture, &fixture, &mut objects);
+    for (key, content) in objects {
+        fs::create_dir_all(path.join(&key).parent().expect("a parent")).expect("creates");
+        fs::write(path.join(key), content).expect("writes");
+    }
+    let config = RepositoryConfig::directory("test", path);
+    let rig = Rig {
+        repository: Repository::open_to_write(&config, None).await.expect("opens"),
+        line: Line::new("demo", SYSTEM),
+        directory,
     };
-    let next = rig.back_up("next", "n1", Some("short"), by_server, &sent).await;
+    let all = backups(&rig.repository, &rig.line).await.expect("lists");
+    let next = all
+        .iter()
+        .find(|entry| entry.id == "next")
+        .expect("exists")
+        .clone();
+    let verified = verify(&rig.repository, &rig.line, None, None, |_, _| ()).await;
+    let warning = crate::unreliable(&all, "next").expect("affected");
+    assert_eq!(warning.alternative, "short");
+    assert_eq!(verified.expect("verifies").warnings, [warning.to_string()]);
+
+    let mut expected = data(2);
     expected
         .get_mut(TABLE)
         .expect("table")
