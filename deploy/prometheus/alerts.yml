@@ -93,7 +93,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "WAL on {{ $labels.name }} has waited {{ $value | humanizeDuration }} for archiving"
-          action: "Run `pgctl wal status`."
+          action: "Run `pgctl wal status`, and see docs/repository-maintenance.md."
       - alert: PgctlArchiveHole
         expr: pgctl_archive_missing_segments > 0
         for: 10m
