@@ -14,16 +14,7 @@ pub fn socket_path(socket_dir: &Path, port: u16) -> PathBuf {
 /// # Errors
 /// It is not there: nothing would ever be archived.
 pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
-    let own =
-        std::env::current_exe().map_err(|error| format!("could not locate the agent executable: {error}"))?;
-    let helper = own.with_file_name("pgctl-wal");
-    if !helper.is_file() {
-        return Err(format!(
-            "executable \"{}\" is required for WAL archiving but does not exist; install it in the same \
-             directory as pgctl-agent",
-            helper.display()
-        ));
-    }
+    let helper = installed_program("pgctl-wal", "WAL archiving")?;
     let asks = |what: &str| format!("{} {} {what}", quoted(&helper), quoted(socket));
     Ok(WalCommands {
         push: asks("push %p"),
@@ -31,6 +22,21 @@ pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
         exact: asks("get %f %p"),
         recover: asks("get-or-wait %f %p"),
     })
+}
+
+/// The path of a program that is installed with the agent.
+pub(super) fn installed_program(name: &str, purpose: &str) -> Result<PathBuf, String> {
+    let own =
+        std::env::current_exe().map_err(|error| format!("could not locate the agent executable: {error}"))?;
+    let program = own.with_file_name(name);
+    if !program.is_file() {
+        return Err(format!(
+            "executable \"{}\" is required for {purpose} but does not exist; install it in the same \
+             directory as pgctl-agent",
+            program.display()
+        ));
+    }
+    Ok(program)
 }
 
 /// For the shell, and for the server, which takes `%` for the beginning of its own.

@@ -4,7 +4,7 @@
 use super::drill_choice::{Which, choose, in_turn};
 use super::in_place::free_bytes;
 use super::scratch::{self, PORT, Scratch};
-use super::scratch_server::{Server, Wal, recovered};
+use super::scratch_server::{Server, recovered};
 use super::{Archive, command};
 use agent_core::cluster::{ClusterState, Drilled, DutyKind};
 use agent_core::pg::Lsn;
@@ -12,11 +12,9 @@ use agent_core::time::WallTime;
 use agent_core::units::{Size, Span};
 use agent_ports::wall_time::stamp;
 use repository::{
-    Inventory, Line, Plan, RecoveryOrder, Repository, Target, backups, chain, inventory, restore_into,
-    show_time, sizes,
+    Line, RecoverySetup, Repository, Target, backups, chain, inventory, restore_into, show_time, sizes,
 };
 use serde::Serialize;
-use std::fmt::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,14 +24,7 @@ use tokio::sync::OwnedMutexGuard;
 const SPARE: u64 = 1 << 30;
 /// How long one may wait until another one is over and its files are gone.
 const TURN_WITHIN: Duration = Duration::from_secs(60);
-const ORDER: &str = "pgctl.recovery.json";
-/// What a restored server must not have of the one that was copied.
-const LEFT_OUT: [&str; 4] = [
-    "standby.signal",
-    "recovery.signal",
-    "postmaster.pid",
-    "pgctl.pass",
-];
+const HBA_FILE: &str = "pgctl-drill-hba.conf";
 
 /// What was found. The operator's proof that a backup can be restored.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -255,7 +246,20 @@ async fn hold(
         .map(|part| part.bytes)
         .sum::<u64>()
         .max(entry.source_bytes());
-    check_room(&scratch.data(), bytes, &plan, &there)?;
+    let mut configs = archive.config.repositories.iter();
+    let config = configs.find(|config| config.name == repository.name());
+    let setup = RecoverySetup {
+        data: &scratch.data(),
+        config: config.ok_or("the repository is no longer configured")?,
+        repository: &repository,
+        line: &line,
+        inventory: &there,
+        plan: &plan,
+        backup: entry,
+        is_temporary: true,
+    };
+    let pgctl = command::installed_program("pgctl", "restore drills")?;
+    check_room(&setup, bytes)?;
     let places = scratch.places(&sizes(&parts).1)?;
     tell("restoring");
     let begun = Instant::now();
@@ -265,18 +269,18 @@ async fn hold(
     (evidence.files, evidence.bytes) = (unpacked.files, unpacked.bytes);
     evidence.verified = verify(archive, &scratch.data()).await?;
     evidence.restore_ms = ms(begun);
-    let order = RecoveryOrder {
-        throw_away: true,
-        ..RecoveryOrder::of(&plan, &repository, &line, &there)
-    };
-    configure(&scratch, &plan, &order)?;
-    let wal = Wal::serve(&scratch, order, repository)?;
+    // Only the server's account can reach the socket directory.
+    os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
+        .map_err(|error| format!("{HBA_FILE}: {error}"))?;
+    setup
+        .configure(&pgctl, None, settings(&scratch, &plan.target))
+        .map_err(said)?;
     tell("recovering");
     let begun = Instant::now();
+    setup.hand_over().await.map_err(said)?;
     scratch.start(archive.source.as_ref())?;
     let server = recovered(&mut scratch).await?;
     evidence.recovery_ms = ms(begun);
-    drop(wal);
     tell("checking");
     let begun = Instant::now();
     let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
@@ -306,13 +310,28 @@ fn ms(begun: Instant) -> u64 {
     u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-fn check_room(place: &Path, bytes: u64, plan: &Plan, there: &Inventory) -> Result<(), String> {
+fn check_room(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
+    let (place, plan, there) = (setup.data, setup.plan, setup.inventory);
+    let last = match plan.target {
+        Target::Lsn(lsn) => there.number_of(lsn),
+        Target::Immediate => there.number_of(setup.backup.stop),
+        _ => u64::MAX,
+    };
+    let replayed = there.sizes.iter().filter(|((timeline, number), _)| {
+        *number <= last && plan.spans.iter().any(|span| span.contains(*timeline, *number))
+    });
+    let copied = if setup.copies_wal() {
+        replayed.map(|(_, bytes)| bytes).sum()
+    } else {
+        0
+    };
     let free = free_bytes(place)?;
     // Replayed WAL is recycled: what lies there at once is bounded.
     let wal = plan.segments.saturating_mul(there.segment_bytes).min(SPARE);
     let needed = bytes
         .saturating_add(bytes / 5)
         .saturating_add(wal)
+        .saturating_add(copied)
         .saturating_add(SPARE);
     if free < needed {
         return Err(format!(
@@ -413,61 +432,15 @@ async fn find_newest_commit(server: &Server, evidence: &mut Evidence) -> Result<
     Ok(())
 }
 
-fn configure(scratch: &Scratch, plan: &Plan, order: &RecoveryOrder) -> Result<(), String> {
-    let data = scratch.data();
-    for name in LEFT_OUT {
-        match os_account::remove_file(data.join(name)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(format!("{name}: {error}"));
-            }
-            _ => {}
-        }
-    }
-    let write = |name: &str, content: &[u8]| {
-        os_account::write(data.join(name), content).map_err(|error| format!("{name}: {error}"))
-    };
-    let json = serde_json::to_vec_pretty(order).map_err(|error| error.to_string())?;
-    write(ORDER, &json)?;
-    // Nobody else reaches the socket's folder.
-    write("pgctl-drill-hba.conf", b"local all all trust\n")?;
-    let restore = command::wal_commands(&scratch.sockets().join("wal"))?.exact;
-    let auto = os_account::read_to_string(data.join("postgresql.auto.conf")).unwrap_or_default();
-    let mut text: String = auto
-        .lines()
-        .filter(|line| !line.trim_start().starts_with("recovery_target"))
-        .flat_map(|line| [line, "\n"])
-        .collect();
-    for (name, value) in settings(scratch, plan, restore) {
-        // Writing into a String cannot fail.
-        let _ = writeln!(text, "{name} = {}", pg_quote::setting(&value));
-    }
-    write("postgresql.auto.conf", text.as_bytes())?;
-    write("recovery.signal", b"")
-}
-
 /// The last word: no network, nothing that works by itself, little memory, and nothing that need survive a crash.
-fn settings(scratch: &Scratch, plan: &Plan, restore: String) -> Vec<(&'static str, String)> {
+fn settings(scratch: &Scratch, target: &Target) -> Vec<(&'static str, String)> {
     let text = str::to_owned;
     let mut all = vec![
-        ("restore_command", restore),
-        ("recovery_target_timeline", plan.timeline.to_string()),
-        ("archive_mode", text("off")),
-        ("archive_command", String::new()),
-        ("primary_conninfo", String::new()),
-        ("primary_slot_name", String::new()),
-        ("synchronous_standby_names", String::new()),
         ("cluster_name", text("drill")),
         ("listen_addresses", String::new()),
         ("port", PORT.to_string()),
         ("unix_socket_directories", scratch.sockets().display().to_string()),
-        (
-            "hba_file",
-            scratch.data().join("pgctl-drill-hba.conf").display().to_string(),
-        ),
-        (
-            "ident_file",
-            scratch.data().join("pg_ident.conf").display().to_string(),
-        ),
+        ("hba_file", scratch.data().join(HBA_FILE).display().to_string()),
         ("ssl", text("off")),
         ("logging_collector", text("off")),
         ("log_destination", text("stderr")),
@@ -482,12 +455,7 @@ fn settings(scratch: &Scratch, plan: &Plan, restore: String) -> Vec<(&'static st
         ("fsync", text("off")),
         ("full_page_writes", text("off")),
     ];
-    match &plan.target {
-        Target::Immediate => all.push(("recovery_target", text("immediate"))),
-        Target::Lsn(lsn) => all.push(("recovery_target_lsn", lsn.to_string())),
-        Target::Latest | Target::Time(_) | Target::Xid(_) | Target::Name(_) => {}
-    }
-    if plan.target != Target::Latest {
+    if *target != Target::Latest {
         all.push(("recovery_target_action", text("promote")));
     }
     all

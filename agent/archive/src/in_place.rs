@@ -10,8 +10,9 @@ use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, OpenOrder, PlannedRestore, ProposeError};
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
 use repository::{
-    Catalogue, Forecast, Inventory, Line, Placed, Plan, RecoveryOrder, Repository, Tablespace, Target, Wish,
-    backups, chain, inventory, pace, plan_by_wal, room, show_time, sizes,
+    Catalogue, Forecast, Inventory, Line, Placed, Plan, RecoveryOrder, Repository, Tablespace, Target,
+    TimelineNote, Wish, backups, chain, first_commit_after, inventory, pace, plan_by_wal, room, show_time,
+    show_time_exactly, sizes,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,7 +30,7 @@ impl Archive {
         &self,
         of: SystemId,
         major: Option<u32>,
-        target: &RestoreTarget,
+        target: &Requested,
     ) -> Result<Way, String> {
         let line = Line::new(&self.config.cluster, of);
         let (usable, trouble) = self.doors.usable(&line).await;
@@ -97,6 +98,27 @@ impl Archive {
     }
 }
 
+/// A target as the operator gave it. The replicated state holds times in milliseconds only.
+pub(super) struct Requested {
+    pub target: RestoreTarget,
+    /// The microseconds to add to a target time.
+    pub microseconds: u16,
+}
+
+impl Requested {
+    fn point(&self) -> Target {
+        match &self.target.point {
+            RestorePoint::Immediate => Target::Immediate,
+            RestorePoint::Time(ms) => {
+                Target::Time(ms.saturating_mul(1_000).saturating_add(self.microseconds.into()))
+            }
+            RestorePoint::Lsn(lsn) => Target::Lsn(*lsn),
+            RestorePoint::Xid(xid) => Target::Xid(*xid),
+            RestorePoint::Name(name) => Target::Name(name.clone()),
+        }
+    }
+}
+
 /// A way to the target, and where the tablespaces go.
 pub(super) struct Way {
     pub planned: PlannedRestore,
@@ -139,29 +161,20 @@ pub(super) fn free_bytes(place: &Path) -> Result<u64, String> {
     Ok(free)
 }
 
-fn point(target: &RestoreTarget) -> Target {
-    match &target.point {
-        RestorePoint::Immediate => Target::Immediate,
-        RestorePoint::Time(ms) => Target::Time(*ms),
-        RestorePoint::Lsn(lsn) => Target::Lsn(*lsn),
-        RestorePoint::Xid(xid) => Target::Xid(*xid),
-        RestorePoint::Name(name) => Target::Name(name.clone()),
-    }
-}
-
 async fn plan_with(
     repository: &Repository,
     line: &Line,
     major: Option<u32>,
-    target: &RestoreTarget,
+    requested: &Requested,
 ) -> Result<Found, String> {
+    let target = &requested.target;
     let entries = backups(repository, line)
         .await
         .map_err(|error| error.to_string())?;
     let there = inventory(repository, line)
         .await
         .map_err(|error| error.to_string())?;
-    let point = point(target);
+    let point = requested.point();
     let wish = Wish {
         target: &point,
         backup: target.backup.as_deref(),
@@ -197,15 +210,35 @@ async fn plan_with(
             );
         }
         settled.backup = Some(planned.backup.clone());
-        if there.newest_timeline() != Some(planned.timeline) {
+        if there.newest_timeline() != Some(planned.timeline) || there.has_wal_outside(planned.timeline) {
             settled.timeline = Some(planned.timeline);
         }
+    }
+    // A step to or from another history must restore the backup again.
+    if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
+        settled.timeline = Some(timeline);
+    }
+    if let (Target::Time(us), 1..) = (&point, requested.microseconds) {
+        // Recovery to a time stops before the first later commit, so that position is an equivalent target.
+        let until = us - i64::from(target.exclusive);
+        let stop = first_commit_after(repository, line, &there, &planned, until).await;
+        settled = RestoreTarget {
+            point: RestorePoint::Lsn(stop.map_err(|error| error.to_string())?),
+            exclusive: true,
+            backup: Some(planned.backup.clone()),
+            timeline: Some(planned.timeline),
+        };
+        lines.push(format!(
+            "stops     {}, the first commit after {}",
+            show(&settled),
+            show_time_exactly(until)
+        ));
     }
     let planned = PlannedRestore {
         backup: entry.id.clone(),
         bytes,
         order: serde_json::to_string(&order).map_err(|error| error.to_string())?,
-        settings: settings(target, &planned),
+        settings: settings(target, &planned, &there),
         lines,
     };
     Ok(Found {
@@ -216,23 +249,17 @@ async fn plan_with(
 }
 
 /// It stops at the target and waits there; only the cluster's own promotion takes it further.
-fn settings(target: &RestoreTarget, planned: &Plan) -> Vec<(String, String)> {
-    let (name, value) = match &target.point {
-        RestorePoint::Immediate => ("recovery_target", "immediate".to_owned()),
-        RestorePoint::Time(ms) => ("recovery_target_time", show_time(*ms)),
-        RestorePoint::Lsn(lsn) => ("recovery_target_lsn", lsn.to_string()),
-        RestorePoint::Xid(xid) => ("recovery_target_xid", xid.to_string()),
-        RestorePoint::Name(name) => ("recovery_target_name", name.clone()),
-    };
+fn settings(target: &RestoreTarget, planned: &Plan, there: &Inventory) -> Vec<(String, String)> {
     let inclusive = if target.exclusive { "off" } else { "on" };
     let all = [
-        (name, value),
         ("recovery_target_inclusive", inclusive.to_owned()),
-        ("recovery_target_timeline", planned.timeline.to_string()),
         ("recovery_target_action", "pause".to_owned()),
         ("hot_standby", "on".to_owned()),
     ];
-    all.into_iter()
+    planned
+        .target_settings(there)
+        .into_iter()
+        .chain(all)
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
 }
@@ -260,6 +287,12 @@ fn describe(planned: &Plan, entry: &Catalogue, there: &Inventory) -> Vec<String>
             show_time(ms)
         ));
     }
+    lines.extend(
+        planned
+            .timeline_note
+            .iter()
+            .map(|note| format!("WARNING   {note}")),
+    );
     lines.extend(planned.holes.iter().map(|hole| {
         format!(
             "MISSING   {} to {}: recovery cannot continue past this gap",
@@ -269,7 +302,7 @@ fn describe(planned: &Plan, entry: &Catalogue, there: &Inventory) -> Vec<String>
     lines
 }
 
-fn target_of(wire: Option<RestoreClusterTarget>) -> Result<RestoreTarget, Status> {
+fn target_of(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status> {
     let wire = wire.ok_or_else(|| Status::invalid_argument("no recovery target specified"))?;
     let odd = || {
         Status::invalid_argument(format!(
@@ -277,9 +310,17 @@ fn target_of(wire: Option<RestoreClusterTarget>) -> Result<RestoreTarget, Status
             wire.value, wire.kind
         ))
     };
+    let mut microseconds = 0;
     let point = match wire.kind.as_str() {
         "immediate" => RestorePoint::Immediate,
-        "time" => RestorePoint::Time(wire.value.parse().map_err(|_| odd())?),
+        "time" => {
+            let (ms, fraction) = wire.value.split_once('.').unwrap_or((wire.value.as_str(), "000"));
+            if fraction.len() != 3 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+                return Err(odd());
+            }
+            microseconds = fraction.parse().map_err(|_| odd())?;
+            RestorePoint::Time(ms.parse().map_err(|_| odd())?)
+        }
         "lsn" => RestorePoint::Lsn(wire.value.parse().map_err(|_| odd())?),
         "xid" => RestorePoint::Xid(wire.value.parse().map_err(|_| odd())?),
         // It becomes a setting; the server takes 63 bytes.
@@ -288,12 +329,27 @@ fn target_of(wire: Option<RestoreClusterTarget>) -> Result<RestoreTarget, Status
         }
         _ => return Err(odd()),
     };
-    Ok(RestoreTarget {
+    let target = RestoreTarget {
         point,
         exclusive: wire.exclusive,
         backup: (!wire.backup.is_empty()).then(|| wire.backup.clone()),
         timeline: (wire.timeline > 0).then_some(TimelineId(wire.timeline)),
-    })
+    };
+    Ok(Requested { target, microseconds })
+}
+
+fn show_requested(requested: &Requested) -> String {
+    match requested.point() {
+        Target::Time(us) if requested.microseconds > 0 => {
+            let before = if requested.target.exclusive {
+                "just before "
+            } else {
+                ""
+            };
+            format!("{before}{}", show_time_exactly(us))
+        }
+        _ => show(&requested.target),
+    }
 }
 
 fn show(target: &RestoreTarget) -> String {
@@ -367,7 +423,7 @@ pub(super) async fn answer(
                 let name = state.name_of(consensus.node_id());
                 return Ok(RestoreClusterReply {
                     node: name,
-                    target: show(&target),
+                    target: show_requested(&target),
                     lines: way.lines(),
                     ..status(consensus.as_ref())
                 });
@@ -436,7 +492,7 @@ pub(super) async fn answer(
 async fn check(
     archive: Option<&Arc<Archive>>,
     state: &ClusterState,
-    target: &RestoreTarget,
+    target: &Requested,
     room: bool,
 ) -> Result<Way, Status> {
     let cannot = |id, why: String, next| refuse(Code::FailedPrecondition, id, why, next);
@@ -492,6 +548,7 @@ mod tests {
     fn targets_are_taken_as_they_are_meant_or_not_at_all() {
         for (kind, value) in [
             ("time", "1"),
+            ("time", "1.001"),
             ("lsn", "0/10"),
             ("xid", "7"),
             ("name", "a b"),
@@ -501,6 +558,7 @@ mod tests {
         }
         for (kind, value) in [
             ("time", "noon"),
+            ("time", "1.5"),
             ("lsn", "x"),
             ("xid", "-1"),
             ("name", ""),
@@ -510,7 +568,7 @@ mod tests {
             assert!(target_of(wire(kind, value)).is_err(), "{kind} {value:?}");
         }
         assert!(target_of(None).is_err());
-        let latest = target_of(wire("immediate", "")).expect("a target");
+        let latest = target_of(wire("immediate", "")).expect("a target").target;
         assert_eq!(
             (latest.backup, latest.timeline),
             (None, None),

@@ -264,12 +264,14 @@ async fn planned_with(doors: &Doors, open: &Open) -> Result<Opened, Arc<Error>> 
 
 /// The last WAL before the cluster was stopped may not have been archived: it lies in the data that were set aside.
 async fn aside(open: &Open, name: WalName) -> Option<Vec<u8>> {
-    let WalName::Segment(segment) = name else {
-        return None;
-    };
     let order = &open.order;
-    // Up to there the repository must have it, and beyond the line it must not come from anywhere.
-    let continues = order.reach.0 == segment.timeline && !order.hole_beyond;
+    let continues = match name {
+        // Up to there the repository must have it, and beyond the line it must not come from anywhere.
+        WalName::Segment(segment) => order.reach.0 == segment.timeline && !order.hole_beyond,
+        // The timeline may predate the archive. Standbys need its ancestors in the next history file to be rewound.
+        WalName::History(timeline) => order.spans.iter().any(|span| span.timeline == timeline),
+        WalName::Partial(_) | WalName::Label(..) => false,
+    };
     let folder = open.aside_wal.clone().filter(|_| continues)?;
     let system_id = order.incarnation.parse().ok().map(agent_core::pg::SystemId)?;
     let reading =

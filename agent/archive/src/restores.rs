@@ -198,6 +198,10 @@ impl Restores for Archive {
         major: u32,
         target: RestoreTarget,
     ) -> BoxFuture<'_, Result<PlannedRestore, String>> {
+        let target = super::in_place::Requested {
+            target,
+            microseconds: 0,
+        };
         async move { Ok(self.plan_in_place(of, Some(major), &target).await?.planned) }.boxed()
     }
 

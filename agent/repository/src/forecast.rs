@@ -62,7 +62,7 @@ pub struct Forecast {
     /// When the last of them was archived, ms since 1970.
     pub archived_until_ms: Option<i64>,
     #[serde(skip)]
-    is_latest: bool,
+    target: Target,
 }
 
 /// How long it takes.
@@ -97,7 +97,8 @@ impl Forecast {
                     .and_then(|before| written(plan, inventory, before));
                 (last, before)
             }
-            Target::Time(at) => {
+            Target::Time(us) => {
+                let at = &us.div_euclid(1_000);
                 let holds = |number: &u64| written(plan, inventory, *number).is_some_and(|ms| ms >= *at);
                 ((begins..=reach).find(holds).unwrap_or(reach), Some(*at))
             }
@@ -124,7 +125,7 @@ impl Forecast {
             until_ms,
             segments_left_out: reach.saturating_sub(after),
             archived_until_ms: plan.reach_ms,
-            is_latest: plan.target == Target::Latest,
+            target: plan.target.clone(),
         }
     }
 
@@ -151,13 +152,15 @@ impl Forecast {
     }
 
     fn without(&self) -> String {
-        if self.is_latest {
+        if self.target == Target::Latest {
             return "excludes  WAL that was not archived".to_owned();
         }
-        let mut line = match self.until_ms {
-            Some(ms) => format!("excludes  transactions committed after {}", timestamp::show(ms)),
-            None => "excludes  transactions committed after the target".to_owned(),
+        let until = match (&self.target, self.until_ms) {
+            (Target::Time(us), _) => timestamp::show_briefly(*us),
+            (_, Some(ms)) => timestamp::show(ms),
+            (_, None) => "the target".to_owned(),
         };
+        let mut line = format!("excludes  transactions committed after {until}");
         let so_long = self.archived_until_ms.zip(self.until_ms);
         if let Some(ms) = so_long.and_then(|(last, first)| u64::try_from(last - first).ok()) {
             line.push_str(&format!(": {}", duration(ms)));
@@ -223,6 +226,7 @@ mod tests {
             start: agent_core::pg::Lsn(0),
             target,
             target_at: None,
+            timeline_note: None,
             timeline,
             spans: vec![Span {
                 timeline,
@@ -267,8 +271,8 @@ mod tests {
             (Target::Latest, 9, 0, Some(minutes(10))),
             (Target::Immediate, 1, 8, Some(minutes(2))),
             (Target::Lsn(Lsn(5 * SEGMENT + 1)), 4, 5, Some(minutes(4))),
-            (Target::Time(minutes(7) - 1), 6, 3, Some(minutes(7) - 1)),
-            (Target::Time(minutes(90)), 9, 0, Some(minutes(90))),
+            (Target::time_ms(minutes(7) - 1), 6, 3, Some(minutes(7) - 1)),
+            (Target::time_ms(minutes(90)), 9, 0, Some(minutes(90))),
             (Target::Xid(7), 9, 8, None),
             (Target::Name("x".to_owned()), 9, 8, None),
         ];

@@ -36,6 +36,9 @@
 
 #![forbid(unsafe_code)]
 
+mod abandoned;
+#[cfg(test)]
+mod abandoned_tests;
 mod adoption;
 mod backup;
 mod ballast;
@@ -77,6 +80,7 @@ mod permissions;
 mod plan;
 mod read_ahead;
 mod recovery;
+mod recovery_setup;
 mod repository;
 mod retention;
 mod staging;
@@ -99,9 +103,11 @@ mod wal_check;
 mod wal_conflict;
 mod wal_name;
 mod wal_records;
+mod wal_scan;
 mod whereabouts;
 mod writing;
 
+pub use abandoned::{Ambiguous, TimelineNote};
 pub use adoption::{adopt, begin_anew};
 pub use backup::{BackupFacts, BackupWriter, Progress, Reuse};
 pub use blocks::{Interrupted, Seed, interrupted};
@@ -129,6 +135,7 @@ pub use page_header::{SegmentFacts, check_segment, has_pages_of};
 pub use plan::{Plan, Target, Unplannable, Wish, plan};
 pub use read_ahead::ReadAhead;
 pub use recovery::{LastSegment, RecoveryOrder};
+pub use recovery_setup::RecoverySetup;
 pub use repository::Repository;
 pub use retention::{Age, Doomed, Expired, Facts, Kept, Policy, Reason, Verdict, Window, decide, windows};
 pub use store::Listed;
@@ -146,4 +153,5 @@ pub use verify::{Finding, Share, Verified, Wrong, mend, mend_segment, verify};
 pub use wal::{Fetched, Source, Stored, WalFileContent};
 pub use wal_check::{Damage, Fault};
 pub use wal_name::{Segment, WalName};
+pub use wal_scan::first_commit_after;
 pub use whereabouts::{nothing_later, plan_by_wal};

@@ -1,7 +1,9 @@
 //! What a restore would do: which backup, which WAL, and what is in the way. Nothing is touched to find out.
 
+use crate::abandoned::{Ambiguous, TimelineNote};
 use crate::catalogue::{Catalogue, chain, complete};
 use crate::inventory::{Hole, Inventory, Span};
+use crate::timestamp::show_briefly;
 use crate::whereabouts::Whereabouts;
 use agent_core::pg::{Lsn, TimelineId};
 use serde::Serialize;
@@ -14,12 +16,21 @@ pub enum Target {
     Latest,
     /// To the end of the backup.
     Immediate,
-    /// ms since 1970.
+    /// Microseconds since 1970.
+    #[serde(serialize_with = "crate::timestamp::serialize_as_ms")]
     Time(i64),
     Lsn(Lsn),
     Xid(u64),
     /// A restore point.
     Name(String),
+}
+
+impl Target {
+    /// A time in milliseconds since 1970.
+    #[must_use]
+    pub fn time_ms(ms: i64) -> Target {
+        Target::Time(ms.saturating_mul(1_000))
+    }
 }
 
 /// What is asked for. `backup` and `timeline` are the operator's choice, where there is one.
@@ -42,6 +53,8 @@ pub struct Plan {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_at: Option<Lsn>,
     pub timeline: TimelineId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeline_note: Option<TimelineNote>,
     /// The WAL that will be asked for, oldest first; the last span is open: it ends where the archive does.
     pub spans: Vec<Span>,
     /// The newest segment that is there without a hole.
@@ -112,6 +125,10 @@ pub enum Unplannable {
          --backup"
     )]
     Unread(String),
+    #[error("could not determine the timeline of the recovery target: {0}; specify it with --timeline")]
+    TimelineUnread(String),
+    #[error(transparent)]
+    Ambiguous(#[from] Ambiguous),
 }
 
 /// Chooses a backup and the WAL to replay. `backup` and `timeline` are the operator's choice, where there is one.
@@ -177,6 +194,7 @@ pub(crate) fn plan_to(
             .and_then(|found| found.at)
             .filter(|_| matches!(wish.target, Target::Xid(_) | Target::Name(_))),
         timeline,
+        timeline_note: None,
         reach: inventory.name_of(reach_at.0, reach_at.1),
         reach_at,
         reach_ms: inventory.written_ms.get(&reach_at).copied(),
@@ -204,7 +222,7 @@ fn check_reach(plan: &Plan, inventory: &Inventory) -> Result<(), Unplannable> {
             .is_none_or(|at| inventory.number_of(at) > plan.reach_at.1),
         Target::Lsn(lsn) => inventory.number_of(*lsn) > plan.reach_at.1,
         // What was written after the hole began is not before the target for sure.
-        Target::Time(at) => plan.reach_ms.is_none_or(|reach| *at > reach),
+        Target::Time(at) => plan.reach_ms.is_none_or(|reach| at / 1_000 > reach),
     };
     if let (Some(hole), true) = (hole, through_the_hole) {
         return Err(Unplannable::Hole {
@@ -215,10 +233,10 @@ fn check_reach(plan: &Plan, inventory: &Inventory) -> Result<(), Unplannable> {
     }
     // The server stops at the first commit after the target, and fails where none comes.
     if let (Target::Time(at), Some(until)) = (&plan.target, plan.reach_ms)
-        && *at > until
+        && at / 1_000 > until
     {
         return Err(Unplannable::NotYet {
-            target: crate::timestamp::show(*at),
+            target: show_briefly(*at),
             reach: plan.reach.clone(),
             until: crate::timestamp::show(until),
         });
@@ -283,7 +301,7 @@ fn choose<'a>(
         })
     };
     match (wish.target, found.and_then(|found| found.at)) {
-        (Target::Time(at), _) => newest_before(&|entry| entry.ended_ms <= *at, crate::timestamp::show(*at)),
+        (Target::Time(at), _) => newest_before(&|entry| entry.ended_ms <= at / 1_000, show_briefly(*at)),
         (Target::Lsn(lsn), _) => newest_before(&|entry| entry.stop <= *lsn, lsn.to_string()),
         (Target::Xid(_) | Target::Name(_), Some(at)) => {
             newest_before(&|entry| entry.stop <= at, format!("the recovery target at {at}"))
@@ -294,7 +312,7 @@ fn choose<'a>(
 }
 
 /// The highest timeline that descends from the backup: the one on which the cluster went on last.
-fn newest_descendant(inventory: &Inventory, backup: &Catalogue) -> TimelineId {
+pub(crate) fn newest_descendant(inventory: &Inventory, backup: &Catalogue) -> TimelineId {
     let newest = inventory
         .histories
         .keys()
@@ -402,8 +420,8 @@ mod tests {
         for (target, backup, timeline, reach) in [
             (Target::Latest, "new", 2, 12),
             (Target::Immediate, "new", 1, 9),
-            (Target::Time(2_000), "new", 2, 12),
-            (Target::Time(1_999), "old", 2, 12),
+            (Target::time_ms(2_000), "new", 2, 12),
+            (Target::time_ms(1_999), "old", 2, 12),
             (Target::Lsn(Lsn(8 * MIB)), "new", 1, 9),
             (Target::Lsn(Lsn(8 * MIB - 1)), "old", 1, 9),
             (Target::Lsn(Lsn(10 * MIB + 1)), "new", 2, 12),
@@ -420,7 +438,7 @@ mod tests {
             let asked = plan(&two(), &inventory, &target, None, Some(TimelineId(2))).expect("a plan");
             assert_eq!(asked.timeline, TimelineId(2), "{target:?}: the operator's choice");
         }
-        for target in [Target::Time(999), Target::Lsn(Lsn(4 * MIB - 1))] {
+        for target in [Target::time_ms(999), Target::Lsn(Lsn(4 * MIB - 1))] {
             let error = plan(&two(), &inventory, &target, None, None);
             assert!(matches!(error, Err(Unplannable::TooEarly { .. })), "{error:?}");
         }
@@ -532,8 +550,8 @@ mod tests {
         };
         let last = Some(Lsn(10 * MIB + 4));
         for (inventory, target, found, backup, timeline) in [
-            (&inventory, Target::Time(5_000), at(1, last), "new", 1),
-            (&inventory, Target::Time(5_000), at(2, None), "new", 2),
+            (&inventory, Target::time_ms(5_000), at(1, last), "new", 1),
+            (&inventory, Target::time_ms(5_000), at(2, None), "new", 2),
             (&inventory, Target::Xid(7), at(1, last), "new", 1),
             (&inventory, Target::Xid(7), at(1, Some(Lsn(7 * MIB))), "old", 1),
             (&inventory, Target::Xid(7), at(2, None), "new", 2),

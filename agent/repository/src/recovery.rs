@@ -33,7 +33,7 @@ pub struct RecoveryOrder {
     pub cluster: String,
     pub incarnation: String,
     pub segment_bytes: u64,
-    /// The timeline to recover along, and its ancestors.
+    /// The timeline to recover along and its ancestors, if their history files were archived.
     pub timelines: Vec<TimelineId>,
     /// The stretches of WAL to replay, oldest first.
     pub spans: Vec<Span>,
@@ -87,6 +87,8 @@ impl RecoveryOrder {
             .get(&plan.timeline)
             .map(|history| history.switches.iter().map(|switch| switch.timeline));
         let timelines = ancestors.into_iter().flatten().chain([plan.timeline]);
+        // Timelines can predate the archive. The server needs no ancestor's history file.
+        let timelines = timelines.filter(|timeline| inventory.histories.contains_key(timeline));
         let switches = inventory.histories.values().flat_map(|history| &history.switches);
         let next = plan.reach_at.1 + 1;
         let copy = Some(plan.timeline)

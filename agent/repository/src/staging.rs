@@ -31,7 +31,7 @@ impl RecoveryOrder {
     ///
     /// # Errors
     /// A required file is missing or damaged, or could not be written.
-    pub async fn stage(
+    pub(crate) async fn stage(
         &self,
         source: &Repository,
         inventory: &Inventory,
@@ -42,10 +42,12 @@ impl RecoveryOrder {
         let marker = source.store.get(MARKER).await?;
         let marker = marker.ok_or_else(|| source.damaged(MARKER, "the file was removed"))?;
         let directory = destination.path.clone().unwrap_or_default();
-        let local = as_account(&directory, async {
-            Store::connect(destination).await?.create(MARKER, marker).await?;
-            Repository::open(destination).await
-        })?;
+        let destination = destination.clone();
+        let local = joined(spawn_as_account(&directory, async move {
+            Store::connect(&destination).await?.create(MARKER, marker).await?;
+            Repository::open(&destination).await
+        }))
+        .await?;
         let line = Line::of_parts(&self.cluster, &self.incarnation);
 
         let newest = inventory
@@ -56,7 +58,8 @@ impl RecoveryOrder {
         for timeline in (2..=newest).map(TimelineId) {
             let name = WalName::History(timeline);
             if let Some(file) = self.fetch(source, name).await? {
-                as_account(&directory, store(&local, line.history(timeline), name, file))?;
+                let storing = store(local.clone(), line.history(timeline), name, file);
+                joined(spawn_as_account(&directory, storing)).await?;
             }
         }
 
@@ -81,17 +84,22 @@ impl RecoveryOrder {
                 Some(count) => Some(count - 1),
                 None => contains_target(&file.content, start, target, consistent).then_some(MARGIN),
             };
-            let (directory, local, key) = (directory.clone(), local.clone(), line.segment(segment));
-            storing.push_back(tokio::task::spawn_blocking(move || {
-                as_account(&directory, store(&local, key, WalName::Segment(segment), file))
-            }));
-            if storing.len() > CONCURRENCY {
-                stored(storing.pop_front()).await?;
+            let work = store(
+                local.clone(),
+                line.segment(segment),
+                WalName::Segment(segment),
+                file,
+            );
+            storing.push_back(spawn_as_account(&directory, work));
+            if storing.len() > CONCURRENCY
+                && let Some(oldest) = storing.pop_front()
+            {
+                joined(oldest).await?;
             }
             copied += 1;
         }
-        while !storing.is_empty() {
-            stored(storing.pop_front()).await?;
+        for task in storing {
+            joined(task).await?;
         }
         Ok(copied)
     }
@@ -134,13 +142,20 @@ fn as_account<T: Send>(
         .map_err(Error::file("write to", directory))?
 }
 
-async fn stored(task: Option<JoinHandle<Result<(), Error>>>) -> Result<(), Error> {
-    let Some(task) = task else { return Ok(()) };
+fn spawn_as_account<T: Send + 'static>(
+    directory: &std::path::Path,
+    work: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> JoinHandle<Result<T, Error>> {
+    let directory = directory.to_owned();
+    tokio::task::spawn_blocking(move || as_account(&directory, work))
+}
+
+async fn joined<T>(task: JoinHandle<T>) -> T {
     task.await
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-async fn store(local: &Repository, key: String, name: WalName, file: Fetched) -> Result<(), Error> {
+async fn store(local: Repository, key: String, name: WalName, file: Fetched) -> Result<(), Error> {
     let Fetched { header, content } = file;
     local
         .create(key, header.kind, &name.to_string(), header.about, content)
@@ -153,13 +168,11 @@ fn contains_target(content: &[u8], start: Lsn, target: &Target, consistent: Lsn)
     if start.0 + (content.len() as u64) < consistent.0 {
         return false;
     }
-    let target = match target {
+    match target {
         Target::Latest => return false,
         Target::Immediate => return true,
-        // The server has the target in microseconds, and the plan rounds it down.
-        Target::Time(ms) => &Target::Time(ms.saturating_add(1)),
-        other => other,
-    };
+        _ => {}
+    }
     let mut pages = Pages::of(content);
     pages.rest_of_a_record();
     std::iter::from_fn(|| pages.record()).any(|record| {

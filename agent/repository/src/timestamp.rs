@@ -67,6 +67,21 @@ pub fn show_exactly(us: i64) -> String {
     )
 }
 
+/// Like [`show_exactly`], but in milliseconds if that loses nothing.
+#[must_use]
+pub(crate) fn show_briefly(us: i64) -> String {
+    if us % 1_000 == 0 {
+        show(us / 1_000)
+    } else {
+        show_exactly(us)
+    }
+}
+
+/// The JSON output has times in milliseconds.
+pub(crate) fn serialize_as_ms<S: serde::Serializer>(us: &i64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_i64(us.div_euclid(1_000))
+}
+
 fn show_seconds(seconds: i64) -> String {
     utc(seconds).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }

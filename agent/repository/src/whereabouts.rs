@@ -4,6 +4,7 @@
 //! which timeline a recovery goes that ends before a failover, has to be known before it begins: one that ends before the
 //! timeline begins that it was told to follow writes a history in which that one is left before it begins.
 
+use crate::abandoned::{TimelineNote, check_timeline};
 use crate::catalogue::{Catalogue, complete};
 use crate::error::Error;
 use crate::inventory::{Inventory, Span};
@@ -63,13 +64,34 @@ pub async fn plan_by_wal(
         }
         .boxed()
     };
-    let found = match locate(&read, backups, inventory, wish, &tell).await {
+    plan_reading(&read, backups, inventory, wish, &tell).await
+}
+
+pub(crate) async fn plan_reading(
+    read: &Read<'_>,
+    backups: &[Catalogue],
+    inventory: &Inventory,
+    wish: &Wish<'_>,
+    tell: &(dyn Fn(&str) + Sync),
+) -> Result<Plan, Unplannable> {
+    let timeline_note = check_timeline(read, backups, inventory, wish, tell).await?;
+    let wish = &match timeline_note {
+        Some(TimelineNote::Abandoned { timeline }) => Wish {
+            timeline: Some(timeline),
+            ..*wish
+        },
+        _ => *wish,
+    };
+    let found = match locate(read, backups, inventory, wish, tell).await {
         Ok(found) => found,
         // It is no reason not to restore: the server finds these by itself.
         Err(_) if matches!(wish.target, Target::Time(_) | Target::Lsn(_)) => None,
         Err(error) => return Err(Unplannable::Unread(error.to_string())),
     };
-    plan_to(backups, inventory, wish, found)
+    Ok(Plan {
+        timeline_note,
+        ..plan_to(backups, inventory, wish, found)?
+    })
 }
 
 /// Why a server that follows a plan to a moment would not know where to stop: nothing is archived that was committed later. `None`
@@ -99,16 +121,16 @@ pub async fn nothing_later(
     };
     let later = search.last_before(Lsn(u64::MAX)).await;
     matches!(later, Ok(None)).then(|| Unplannable::NotYet {
-        target: crate::timestamp::show(at),
+        target: crate::timestamp::show_briefly(at),
         reach: plan.reach.clone(),
         until: plan.reach_ms.map(crate::timestamp::show).unwrap_or_default(),
     })
 }
 
-type Read<'a> = dyn Fn(Segment) -> BoxFuture<'a, Result<Option<Vec<u8>>, Error>> + Sync + 'a;
+pub(crate) type Read<'a> = dyn Fn(Segment) -> BoxFuture<'a, Result<Option<Vec<u8>>, Error>> + Sync + 'a;
 
 /// `None` where it makes no difference.
-async fn locate(
+pub(crate) async fn locate(
     read: &Read<'_>,
     backups: &[Catalogue],
     inventory: &Inventory,
@@ -262,7 +284,7 @@ impl Search<'_, '_> {
                     .iter()
                     .find(|span| span.contains(span.timeline, number));
                 let written = next.and_then(|span| self.inventory.written_ms.get(&(span.timeline, number)));
-                written.is_none_or(|written| written >= at)
+                written.is_none_or(|written| *written >= at / 1_000)
             }
             _ => false,
         }
@@ -289,6 +311,16 @@ struct Seen {
     first: Option<Lsn>,
 }
 
+/// The time of a commit or abort record, in microseconds since 1970.
+pub(crate) fn commit_time(record: &[u8]) -> Option<i64> {
+    let (manager, info) = kind(record)?;
+    let ends = [COMMIT, ABORT, COMMIT_PREPARED, ABORT_PREPARED];
+    if manager != TRANSACTIONS || !ends.contains(&(info & WITHOUT_FLAG)) {
+        return None;
+    }
+    Some(i64::from_le_bytes(*data(record)?.0.first_chunk()?).saturating_add(CLOCK_BEGINS_MS * 1_000))
+}
+
 /// Whether the server stops at that record; `None` if it says nothing of the target.
 pub(crate) fn is_reached(target: &Target, at: Lsn, record: &[u8]) -> Option<bool> {
     let (manager, info) = kind(record)?;
@@ -296,11 +328,7 @@ pub(crate) fn is_reached(target: &Target, at: Lsn, record: &[u8]) -> Option<bool
     match target {
         Target::Latest | Target::Immediate => None,
         Target::Lsn(lsn) => Some(at >= *lsn),
-        Target::Time(ms) => {
-            transaction.filter(|it| [COMMIT, ABORT, COMMIT_PREPARED, ABORT_PREPARED].contains(it))?;
-            let committed = i64::from_le_bytes(*data(record)?.0.first_chunk()?);
-            Some(committed > (ms - CLOCK_BEGINS_MS).saturating_mul(1000))
-        }
+        Target::Time(us) => Some(commit_time(record)? > *us),
         Target::Xid(wanted) => {
             transaction.filter(|it| [COMMIT, ABORT].contains(it))?;
             // The server, too, has the lower half only.
@@ -315,7 +343,7 @@ pub(crate) fn is_reached(target: &Target, at: Lsn, record: &[u8]) -> Option<bool
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::catalogue::tests::entry;
     use crate::wal_records::tests::{SEGMENT, filler, record, wal};
@@ -329,13 +357,13 @@ mod tests {
         ((ms - CLOCK_BEGINS_MS) * 1000).to_le_bytes()
     }
 
-    fn commit(xid: u32, ms: i64) -> Vec<u8> {
+    pub(crate) fn commit(xid: u32, ms: i64) -> Vec<u8> {
         let mut record = record(TRANSACTIONS, COMMIT | 0x80, &[&at(ms)[..], &[1; 40]].concat());
         record[4..8].copy_from_slice(&xid.to_le_bytes());
         record
     }
 
-    fn restore_point(name: &str) -> Vec<u8> {
+    pub(crate) fn restore_point(name: &str) -> Vec<u8> {
         let mut data = at(0).to_vec();
         data.extend(name.as_bytes());
         data.resize(72, 0);
@@ -458,7 +486,7 @@ mod tests {
             .line_of(TimelineId(2), newest.start, TimelineId(2));
         let last = 8 * MINUTE + MINUTE / 2;
         for (ms, there) in [(last - 1, true), (last, false)] {
-            let target = Target::Time(ms);
+            let target = Target::time_ms(ms);
             let search = Search {
                 read: &read,
                 tell: &|_| (),
@@ -476,11 +504,11 @@ mod tests {
         let mut scene = scene();
         let half = MINUTE / 2;
         for (target, found) in [
-            (Target::Time(4 * MINUTE), (1, Some(5))),
-            (Target::Time(5 * MINUTE - 1), (1, Some(5))),
+            (Target::time_ms(4 * MINUTE), (1, Some(5))),
+            (Target::time_ms(5 * MINUTE - 1), (1, Some(5))),
             // The next commit is on timeline 2.
-            (Target::Time(5 * MINUTE), (2, None)),
-            (Target::Time(7 * MINUTE), (2, None)),
+            (Target::time_ms(5 * MINUTE), (2, None)),
+            (Target::time_ms(7 * MINUTE), (2, None)),
             (Target::Lsn(Lsn(4 * BYTES)), (1, Some(5))),
             (Target::Lsn(Lsn(5 * BYTES + BYTES / 2)), (2, None)),
             (Target::Lsn(Lsn(5 * BYTES + BYTES / 2 - 1)), (2, None)),
@@ -491,13 +519,13 @@ mod tests {
         // Nothing of timeline 2 is archived yet.
         scene.inventory.segments.remove(&TimelineId(2));
         scene.backups.truncate(2);
-        let before = scene.found(&Target::Time(4 * MINUTE), None).await;
+        let before = scene.found(&Target::time_ms(4 * MINUTE), None).await;
         assert_eq!(
             before,
             Some((1, Some(4))),
             "{half} ms later somebody has committed"
         );
-        let unknown = scene.found(&Target::Time(4 * MINUTE + half), None).await;
+        let unknown = scene.found(&Target::time_ms(4 * MINUTE + half), None).await;
         assert_eq!(unknown, Some((2, None)));
     }
 }

@@ -1,7 +1,6 @@
 //! `pgctl restore`: from a repository to a data directory, without any agent; or the whole cluster in place.
 
 mod account;
-mod handover;
 mod in_place;
 mod recovery_config;
 mod scratch;
@@ -17,8 +16,8 @@ use account::Account;
 use agent_core::pg::{Lsn, TimelineId};
 use clap::{ArgGroup, ValueEnum};
 use repository::{
-    Catalogue, Destination, Forecast, Inventory, Placed, Plan, Remap, Tablespace, Target, Wish, chain,
-    inventory, inventory_from, nothing_later, pace, parse_time_exactly, plan_by_wal, sizes,
+    Catalogue, Destination, Forecast, Inventory, Placed, Plan, RecoverySetup, Remap, Tablespace, Target,
+    Wish, chain, inventory, inventory_from, nothing_later, pace, parse_time_exactly, plan_by_wal, sizes,
 };
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -37,7 +36,8 @@ use std::path::{Path, PathBuf};
 #[command(
     group = ArgGroup::new("target").args(["to_time", "to_lsn", "to_xid", "to_name", "to_immediate"]),
     group = ArgGroup::new("way").args(["into", "scratch", "in_place", "step", "commit", "abort", "status"]),
-    group = ArgGroup::new("what").args(["table", "database"]).multiple(true),
+    group = ArgGroup::new("what").args(["table", "database"]).multiple(true)
+        .conflicts_with_all(["into", "in_place", "step", "commit", "abort", "status"]),
     group = ArgGroup::new("out").args(["dbname", "dump"]),
     after_help = "\
 Examples:
@@ -56,7 +56,7 @@ Examples:
 )]
 pub struct Args {
     /// Destination directory; created if missing, and must be empty unless --delta is used
-    #[arg(long, value_name = "DIR", required_unless_present_any = ["preview", "way"])]
+    #[arg(long, value_name = "DIR", required_unless_present_any = ["preview", "way", "what"])]
     into: Option<PathBuf>,
     /// Extract tables or a database from a temporary restore under this directory. Requires --table or --database, and
     /// --dbname or --dump
@@ -140,7 +140,7 @@ pub struct Args {
     /// Backup to restore [default: the newest before the target]
     #[arg(long, value_name = "BACKUP")]
     backup: Option<String>,
-    /// Recovery target timeline [default: the latest]
+    /// Recovery target timeline [default: the one that contains the target]
     #[arg(long, value_name = "NUMBER")]
     timeline: Option<u32>,
     /// User that owns the files and runs the server when root restores [default: postgres.os_user, or postgres]
@@ -271,7 +271,7 @@ async fn planned(args: &Args, opened: &Opened) -> Result<Planned, Failure> {
     let likely = entries.iter().rfind(|entry| match (&args.backup, &target) {
         (Some(id), _) => entry.id == *id,
         (None, Target::Latest | Target::Immediate) => true,
-        (None, Target::Time(ms)) => entry.ended_ms <= *ms,
+        (None, Target::Time(us)) => entry.ended_ms <= us / 1_000,
         (None, Target::Lsn(lsn)) => entry.stop <= *lsn,
         (None, Target::Xid(_) | Target::Name(_)) => false,
     });
@@ -406,8 +406,18 @@ async fn restore(
         done += bytes_more;
         tell_where(&format!("{} of about {}", bytes(done), bytes(all)));
     };
-    let ready = |into: &Path| {
-        recovery_config::configure(into, args, plan, opened, there, account)
+    let setup = RecoverySetup {
+        data: &into,
+        config: &opened.config,
+        repository: &opened.repository,
+        line: &opened.line,
+        inventory: there,
+        plan,
+        backup: entry,
+        is_temporary: args.scratch.is_some(),
+    };
+    let ready = |data: &Path| {
+        recovery_config::configure(&RecoverySetup { data, ..setup }, args, account)
             .map_err(|error| format!("could not configure recovery: {error}"))
     };
     let destination = Destination {
@@ -420,14 +430,14 @@ async fn restore(
     tell_where("");
     let unpacked = unpacked.map_err(refused)?;
     if let Some(account) = account {
-        handover::run(account, &into, opened, planned).await?;
+        recovery_config::hand_over(&setup, account).await?;
     }
     Ok(Restored { into, unpacked })
 }
 
 /// Whether the files in `into` are compared with the backup.
 fn is_over_existing(args: &Args, into: &Path) -> bool {
-    args.delta || repository::is_interrupted(into) || handover::is_interrupted(into)
+    args.delta || repository::is_interrupted(into) || RecoverySetup::is_interrupted(into)
 }
 
 /// Microseconds since 1970.
@@ -442,7 +452,7 @@ fn exact_time(text: &str) -> Result<i64, Failure> {
 
 fn target(args: &Args) -> Result<Target, Failure> {
     if let Some(text) = &args.to_time {
-        return Ok(Target::Time(exact_time(text)?.div_euclid(1_000)));
+        return Ok(Target::Time(exact_time(text)?));
     }
     Ok(match (args.to_lsn, args.to_xid, &args.to_name) {
         (Some(lsn), ..) => Target::Lsn(lsn),
@@ -494,6 +504,7 @@ fn describe(planned: &Planned) -> Vec<String> {
     if let Some(ms) = plan.reach_ms {
         lines.push(format!("          archived until {}", time(ms)));
     }
+    lines.extend(plan.timeline_note.iter().map(|note| format!("WARNING   {note}")));
     lines.extend(plan.holes.iter().map(|hole| {
         format!(
             "MISSING   {} to {} ({} segments): recovery cannot cross this gap",

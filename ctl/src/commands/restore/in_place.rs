@@ -136,16 +136,12 @@ fn order(act: &str) -> RestoreClusterRequest {
 fn wire(args: &Args) -> Result<RestoreClusterTarget, Failure> {
     let (kind, value) = match target(args)? {
         Target::Immediate => ("immediate", String::new()),
-        Target::Time(ms) => {
-            let text = args.to_time.as_deref().unwrap_or_default();
-            if super::exact_time(text)? != ms * 1_000 {
-                return Err(Failure::usage(
-                    "in-place restore supports only millisecond precision: omit the extra digits, or \
-                     specify the transaction with --to-xid or its end with --to-lsn",
-                ));
-            }
-            ("time", ms.to_string())
-        }
+        // Agents of release 0.3.0 and earlier accept only whole milliseconds.
+        Target::Time(us) if us % 1_000 == 0 => ("time", (us / 1_000).to_string()),
+        Target::Time(us) => (
+            "time",
+            format!("{}.{:03}", us.div_euclid(1_000), us.rem_euclid(1_000)),
+        ),
         Target::Lsn(lsn) => ("lsn", lsn.to_string()),
         Target::Xid(xid) => ("xid", xid.to_string()),
         Target::Name(name) => ("name", name),
