@@ -22,6 +22,7 @@ mod reference;
 mod repositories;
 mod server;
 mod session;
+mod table_restore;
 mod wall_time;
 
 use clap::Parser;

@@ -64,7 +64,7 @@ impl PostgresSection {
             return None;
         }
         // This predicts the login of a libpq program, whose default socket and GSSAPI support depend on its build.
-        let login = command(psql)
+        let login = script_runner(psql)
             .args(["-X", "--no-password", "--command=SELECT 1"])
             .arg(format!("--dbname={dbname}"))
             .stdin(Stdio::null())
@@ -76,12 +76,32 @@ impl PostgresSection {
 
 /// Runs `program` as the server's account if root has registered one and another user can modify the program.
 pub fn command(program: &Path) -> Command {
-    let has_account = os_account::uid() != nix::unistd::Uid::effective().as_raw();
     // A bare name is found in the caller's own PATH.
     let has_directory = program.components().count() > 1;
-    if !has_account || !has_directory || os_account::only_root_can_modify(program) {
+    if !has_account() || !has_directory || os_account::only_root_can_modify(program) {
         return Command::new(program);
     }
+    as_account(program)
+}
+
+/// Like [`command`], for a `psql` that reads a script from `pg_dump` or `pg_restore`. The server's account controls
+/// that script, which can run shell commands unless those programs are recent enough to write `\restrict`.
+pub fn script_runner(psql: &Path) -> Command {
+    let restricts = || {
+        let help = command(&psql.with_file_name("pg_restore")).arg("--help").output();
+        help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--restrict-key"))
+    };
+    if has_account() && !restricts() {
+        return as_account(psql);
+    }
+    command(psql)
+}
+
+fn has_account() -> bool {
+    os_account::uid() != nix::unistd::Uid::effective().as_raw()
+}
+
+fn as_account(program: &Path) -> Command {
     os_account::command(program, |command| {
         // Without these, a client could connect to a different server than the caller intended.
         command.envs(std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_libpq_variable)));

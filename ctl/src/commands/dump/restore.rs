@@ -4,6 +4,7 @@ use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::repositories::{Which, refused};
+use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, Toc};
 use clap::ArgGroup;
 use repository::{Dump, DumpFormat, Repository, dumps, read_dump, read_folder};
 use serde::Serialize;
@@ -24,7 +25,7 @@ pub struct Args {
     /// Connection string of the target database; runs pg_restore (psql for global objects) from PATH
     #[arg(long, value_name = "CONNECTION")]
     dbname: Option<String>,
-    /// Restore only this table (repeatable)
+    /// Restore only this table, as TABLE or SCHEMA.TABLE, with its partitions, indexes and other parts (repeatable)
     #[arg(long, value_name = "TABLE", requires = "dbname")]
     table: Vec<String>,
     /// Restore only this schema (repeatable)
@@ -36,10 +37,11 @@ pub struct Args {
     /// Directory containing pg_restore and psql, of the dumped server's version or later [default: search PATH]
     #[arg(long, value_name = "DIR", requires = "dbname")]
     bin_dir: Option<PathBuf>,
-    /// Number of parallel jobs; with more than one, the dump is first written to --work-dir
+    /// Number of parallel jobs; with more than one, the dump is first written to --work-dir. Ignored with --table
     #[arg(long, value_name = "COUNT", requires = "dbname", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     jobs: u32,
-    /// Temporary directory for directory-format dumps and --jobs; requires free space for the entire dump
+    /// Temporary directory for directory-format dumps, --table, --schema and --jobs; requires free space for the entire
+    /// dump
     #[arg(long, value_name = "DIR", requires = "dbname", default_value = "/var/tmp")]
     work_dir: PathBuf,
     #[command(flatten)]
@@ -55,6 +57,8 @@ struct Restored<'a> {
     bytes: u64,
     /// Where it was written; none if it was loaded.
     file: Option<&'a Path>,
+    #[serde(flatten)]
+    report: Report,
 }
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
@@ -70,35 +74,52 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         )
     })?;
     let several = dump.format == DumpFormat::Directory;
+    let is_partial = !args.table.is_empty() || !args.schema.is_empty();
+    if is_partial && dump.database.is_empty() {
+        return Err(Failure::usage(
+            "cannot use --table or --schema with a dump of global objects",
+        ));
+    }
+    if args.clean && args.table.is_empty() && !dump.database.is_empty() {
+        eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
+        if args.jobs > 1 {
+            eprintln!("warning: with --jobs, a failure leaves the database partly restored");
+        }
+    }
     match (&args.file, &args.dbname) {
         (Some(file), _) => {
             write(&opened.repository, &dump, file).await?;
             written(format, &dump, file)
         }
-        (None, Some(dbname)) if !dump.database.is_empty() && (args.jobs > 1 || several) => {
-            load_unpacked(format, &opened.repository, &dump, dbname, args).await?;
-            loaded(format, &dump)
+        (None, Some(dbname)) if !dump.database.is_empty() && (args.jobs > 1 || several || is_partial) => {
+            let report = load_unpacked(format, &opened.repository, &dump, dbname, args).await?;
+            loaded(format, &dump, report)
         }
         (None, Some(dbname)) => {
             load(format, &opened.repository, &dump, dbname, args).await?;
-            loaded(format, &dump)
+            loaded(format, &dump, Report::default())
         }
         (None, None) => Err(Failure::usage("either --file or --dbname is required")),
     }
 }
 
-fn in_json(dump: &Dump, file: Option<&Path>) -> Result<(), Failure> {
+fn in_json(dump: &Dump, file: Option<&Path>, report: Report) -> Result<(), Failure> {
     output::json(&Restored {
         dump: &dump.id,
         database: &dump.database,
         bytes: dump.bytes,
         file,
+        report,
     })
 }
 
-fn loaded(format: Format, dump: &Dump) -> Result<(), Failure> {
+fn loaded(format: Format, dump: &Dump, report: Report) -> Result<(), Failure> {
     match format {
-        Format::Json => in_json(dump, None),
+        Format::Json => in_json(dump, None, report),
+        Format::Table if !report.row_counts.is_empty() => {
+            report.print_counts()?;
+            output::line(format!("loaded the tables from dump {}", dump.id))
+        }
         Format::Table => output::line(format!(
             "loaded {} from dump {}",
             output::bytes(dump.bytes),
@@ -109,7 +130,7 @@ fn loaded(format: Format, dump: &Dump) -> Result<(), Failure> {
 
 fn written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failure> {
     if format == Format::Json {
-        return in_json(dump, Some(path));
+        return in_json(dump, Some(path), Report::default());
     }
     let next = if dump.database.is_empty() {
         "load it with: psql -X -f"
@@ -162,14 +183,14 @@ impl Drop for Work {
     }
 }
 
-/// By several connections, which need files that they can seek in.
+/// Parallel jobs and partial restores need files that they can seek in.
 async fn load_unpacked(
     format: Format,
     repository: &Repository,
     dump: &Dump,
     dbname: &str,
     args: &Args,
-) -> Result<(), Failure> {
+) -> Result<Report, Failure> {
     let work = Work::below(&args.work_dir, &dump.id)?;
     let mut source = work.0.clone();
     if dump.format == DumpFormat::Directory {
@@ -178,15 +199,75 @@ async fn load_unpacked(
         source.push("dump");
         write(repository, dump, &source).await?;
     }
-    let mut command = pg_restore(dbname, args);
-    command.envs(
-        args.which
+    let target = Psql {
+        program: program(args, "psql"),
+        connection: dbname.to_owned(),
+        default_role: args
+            .which
             .postgres()?
             .default_role(&program(args, "psql"), dbname),
-    );
+    };
+    let mut command = pg_restore(dbname, args);
+    let mut report = Report::default();
+    if !args.table.is_empty() || !args.schema.is_empty() {
+        let archive = if dump.format == DumpFormat::Directory {
+            Archive::in_directory(&source, program(args, "pg_restore"))?
+        } else {
+            let file = std::fs::File::open(&source);
+            let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
+            Archive::in_file(file, program(args, "pg_restore"), &work.0)?
+        };
+        let selection = Selection::of(&archive.toc, requested(&archive.toc, args)?);
+        if !args.table.is_empty() {
+            return table_restore::load(&archive, selection, Rows::Archive, &target, args.clean);
+        }
+        for warning in selection.not_restored() {
+            report.warn(warning);
+        }
+        command.arg(archive.use_list(&selection.entries().collect::<Vec<_>>())?);
+    }
+    command.envs(target.default_role);
     keep_apart(format, &mut command);
     let ended = command.arg(format!("--jobs={}", args.jobs)).arg(&source).status();
-    succeeded(&command, dump, ended)
+    succeeded(&command, dump, ended).map(|()| report)
+}
+
+/// The entries that `--table` and `--schema` name. Every name must match.
+fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
+    let not_found = |kind: &str, name: &str| {
+        Failure::refused(
+            &format!("no-such-{kind}"),
+            format!("{kind} \"{name}\" is not in the dump"),
+        )
+    };
+    let mut candidates = Vec::new();
+    for schema in &args.schema {
+        let name = schema.as_bytes();
+        let is_it = |entry: &Entry| entry.schema == name || (entry.kind == "SCHEMA" && entry.name == name);
+        if !toc.entries.iter().any(is_it) {
+            return Err(not_found("schema", schema));
+        }
+        candidates.extend(toc.entries.iter().filter(|entry| entry.schema == name));
+    }
+    if args.table.is_empty() {
+        return Ok(candidates);
+    }
+    if args.schema.is_empty() {
+        candidates.extend(&toc.entries);
+    }
+    candidates.retain(|entry| entry.is_relation());
+    let mut tables = Vec::new();
+    for table in &args.table {
+        let before = tables.len();
+        tables.extend(candidates.iter().filter(|entry| entry.name == table.as_bytes()));
+        if tables.len() == before {
+            tables.extend(candidates.iter().filter(|entry| entry.qualified_name() == *table));
+        }
+        if tables.len() == before {
+            return Err(not_found("table", table));
+        }
+    }
+    Ok(tables)
 }
 
 /// What the server's program says is no JSON.
@@ -206,10 +287,12 @@ fn program(args: &Args, name: &str) -> PathBuf {
 fn pg_restore(dbname: &str, args: &Args) -> Command {
     let mut command = Command::new(program(args, "pg_restore"));
     command.args(["--exit-on-error", "--no-password"]);
-    command.args(args.table.iter().map(|table| format!("--table={table}")));
-    command.args(args.schema.iter().map(|schema| format!("--schema={schema}")));
     if args.clean {
         command.args(["--clean", "--if-exists"]);
+        // A failure must not leave tables dropped or empty. Parallel jobs cannot share a transaction.
+        if args.jobs == 1 {
+            command.arg("--single-transaction");
+        }
     }
     command.arg(format!("--dbname={dbname}"));
     command

@@ -6,7 +6,12 @@ use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::pg_tools;
+use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, succeeded};
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -16,6 +21,8 @@ struct Done {
     tables: Vec<String>,
     /// The file that was written, or empty.
     file: String,
+    #[serde(flatten)]
+    report: Report,
 }
 
 pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(), Failure> {
@@ -27,37 +34,212 @@ pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(),
     };
     let scratch = Scratch::restore(args, below).await?;
     eprintln!("extracting data with pg_dump");
-    let mut dump = pg_tools::command(&scratch.program("pg_dump"));
-    dump.args(["--format=custom", "--no-password"])
-        .arg(format!("--username={}", scratch.postgres.superuser()))
-        .arg(format!("--host={}", scratch.socket_dir().display()))
-        .arg(format!("--port={PORT}"))
-        .arg(format!("--dbname={}", quoted(&database)))
-        .args(tables.iter().map(|table| format!("--table={table}")))
-        .stdin(Stdio::null());
+    let source = Source::new(&scratch, &database);
+    let mut report = Report::default();
+    if tables.is_empty() {
+        output::warn_unlogged("the restore");
+    }
     let file = match (&args.dbname, file) {
+        (Some(target), _) if tables.is_empty() => {
+            load(&scratch, source.custom_dump(&[]), target, args)?;
+            String::new()
+        }
         (Some(target), _) => {
-            load(&scratch, dump, target, args)?;
+            report = source.load_tables(&tables, target, args.clean)?;
             String::new()
         }
         (None, Some((path, file))) => {
-            succeeded("pg_dump", dump.stdout(file.output()?).status())?;
+            if tables.is_empty() {
+                succeeded("pg_dump", source.custom_dump(&[]).stdout(file.output()?).status())?;
+            } else {
+                report = source.dump_tables(&tables, path, &file)?;
+            }
             file.finish()?;
             path.display().to_string()
         }
         (None, None) => return Err(Failure::usage("either --dbname or --dump is required")),
     };
-    match format {
-        Format::Json => output::json(&Done {
+    if format == Format::Json {
+        return output::json(&Done {
             database,
             tables,
             file,
-        }),
-        Format::Table if file.is_empty() => {
-            output::line(format!("loaded the data recovered from database \"{database}\""))
-        }
-        Format::Table => output::line(format!("load the dump with: pg_restore -d DATABASE {file}")),
+            report,
+        });
     }
+    report.print_counts()?;
+    if file.is_empty() {
+        output::line(format!("loaded the data recovered from database \"{database}\""))
+    } else {
+        output::line(format!("load the dump with: pg_restore -d DATABASE {file}"))
+    }
+}
+
+/// A database of the temporary server.
+struct Source<'a> {
+    scratch: &'a Scratch,
+    psql: Psql,
+}
+
+impl<'a> Source<'a> {
+    fn new(scratch: &'a Scratch, database: &str) -> Source<'a> {
+        let connection = format!(
+            "host={} port={PORT} user={} dbname={}",
+            pg_quote::conninfo_value(&scratch.socket_dir().to_string_lossy()),
+            pg_quote::conninfo_value(scratch.postgres.superuser()),
+            pg_quote::conninfo_value(database)
+        );
+        let psql = Psql {
+            program: scratch.program("psql"),
+            connection,
+            default_role: None,
+        };
+        Source { scratch, psql }
+    }
+
+    fn pg_dump(&self, relations: &[&Entry]) -> Command {
+        let mut command = pg_tools::command(&self.scratch.program("pg_dump"));
+        command
+            .args(["--no-password", "--strict-names"])
+            .arg(format!("--dbname={}", self.psql.connection))
+            .args(relations.iter().map(|relation| table_option(relation)))
+            // Names from one archive are passed to the next pg_dump in the encoding of the database.
+            .env_remove("PGCLIENTENCODING")
+            .stdin(Stdio::null());
+        command
+    }
+
+    fn custom_dump(&self, relations: &[&Entry]) -> Command {
+        let mut command = self.pg_dump(relations);
+        command.arg("--format=custom");
+        command
+    }
+
+    fn open(&self, file: std::io::Result<File>) -> Result<Archive, Failure> {
+        let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
+        Archive::in_file(
+            file,
+            self.scratch.program("pg_restore"),
+            self.scratch.socket_dir(),
+        )
+    }
+
+    /// Dumps the definitions of the relations that match `patterns`, or of the whole database.
+    fn definitions(&self, name: &str, patterns: &[String]) -> Result<Archive, Failure> {
+        let path = self.scratch.socket_dir().join(name);
+        let file = os_account::create(&path).map_err(|error| {
+            Failure::local(format!("could not create file \"{}\": {error}", path.display()))
+        })?;
+        let mut command = self.custom_dump(&[]);
+        command
+            .args(["--section=pre-data", "--section=post-data", "--no-blobs"])
+            .args(patterns.iter().map(|pattern| format!("--table={pattern}")));
+        succeeded("pg_dump", command.stdout(file).status())?;
+        self.open(os_account::open(&path))
+    }
+
+    fn select<'b>(&self, all: &'b Archive, patterns: &[String]) -> Result<Selection<'b>, Failure> {
+        let mut roots = Vec::new();
+        for pattern in patterns {
+            let matched = self.definitions("matched.dump", std::slice::from_ref(pattern))?;
+            let relations = matched.toc.entries.iter().filter(|entry| entry.is_relation());
+            let keys: BTreeSet<_> = relations.map(Entry::key).collect();
+            let before = roots.len();
+            roots.extend(all.toc.entries.iter().filter(|entry| keys.contains(&entry.key())));
+            if roots.len() == before {
+                return Err(Failure::Refused {
+                    id: "no-such-table".to_owned(),
+                    message: format!(
+                        "cannot extract \"{pattern}\": it belongs to an extension or to the system"
+                    ),
+                    next: "Restore the backup with --into, and copy the rows from that server.".to_owned(),
+                });
+            }
+        }
+        Ok(Selection::of(&all.toc, roots))
+    }
+
+    fn load_tables(&self, patterns: &[String], target: &str, clean: bool) -> Result<Report, Failure> {
+        let all = self.definitions("definitions.dump", &[])?;
+        let target = Psql {
+            program: self.psql.program.clone(),
+            connection: target.to_owned(),
+            default_role: self.scratch.postgres.default_role(&self.psql.program, target),
+        };
+        let rows = Rows::Server {
+            psql: &self.psql,
+            pg_dump: &|relations| self.pg_dump(relations),
+        };
+        table_restore::load(&all, self.select(&all, patterns)?, rows, &target, clean)
+    }
+
+    /// Writes the dump, and reads it back to check its objects and rows against the server.
+    fn dump_tables(&self, patterns: &[String], path: &Path, file: &NewFile) -> Result<Report, Failure> {
+        let all = self.definitions("definitions.dump", &[])?;
+        let selection = self.select(&all, patterns)?;
+        let mut command = self.custom_dump(&selection.relations());
+        succeeded("pg_dump", command.stdout(file.output()?).status())?;
+        let written = self.open(File::open(path))?;
+
+        let mut report = Report::default();
+        let keys: BTreeSet<_> = written.toc.entries.iter().map(Entry::key).collect();
+        for entry in selection.entries().filter(|entry| !keys.contains(&entry.key())) {
+            report.warn(format!("{} is not in the dump", entry.describe()));
+        }
+        for entry in selection.prerequisites() {
+            report.warn(format!(
+                "{} is not in the dump, and must exist where it is loaded",
+                entry.describe()
+            ));
+        }
+        for warning in selection.not_restored() {
+            report.warn(warning);
+        }
+        let data = written
+            .toc
+            .entries
+            .iter()
+            .filter(|entry| entry.kind == "TABLE DATA");
+        let dumped = written.copy_data(&data.collect::<Vec<_>>(), &mut std::io::sink())?;
+        let dumped: BTreeMap<_, _> = dumped
+            .iter()
+            .map(|(data, rows)| ((&data.schema, &data.name), rows))
+            .collect();
+        let counts = self.psql.count(&all.toc, &selection.tables())?;
+        for (table, rows) in &counts {
+            if table.is_unlogged() {
+                report.warn(format!(
+                    "{} is empty: backups omit the rows of unlogged tables",
+                    table.describe()
+                ));
+            }
+            if dumped.get(&(&table.schema, &table.name)) != Some(&rows) {
+                let table = table.describe();
+                return Err(Failure::local(format!(
+                    "the dump does not contain the {rows} rows of {table}"
+                )));
+            }
+        }
+        report.set_counts(&counts);
+        Ok(report)
+    }
+}
+
+/// The `pg_dump` option that matches exactly this relation.
+fn table_option(relation: &Entry) -> OsString {
+    let quoted = |name: &[u8]| {
+        let pieces: Vec<&[u8]> = name.split(|byte| *byte == b'"').collect();
+        [b"\"".as_slice(), &pieces.join(b"\"\"".as_slice()), b"\""].concat()
+    };
+    OsString::from_vec(
+        [
+            b"--table=".as_slice(),
+            &quoted(&relation.schema),
+            b".",
+            &quoted(&relation.name),
+        ]
+        .concat(),
+    )
 }
 
 /// The database, and the tables in it; none means all of it.
@@ -112,11 +294,6 @@ fn database_of(table: &str) -> Option<(String, &str)> {
     }
 }
 
-/// A name that is no connection string, whatever is in it.
-fn quoted(database: &str) -> String {
-    format!("dbname={}", pg_quote::conninfo_value(database))
-}
-
 fn load(scratch: &Scratch, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {
     let failed = |program: &'static str| {
         move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
@@ -137,16 +314,6 @@ fn load(scratch: &Scratch, mut dump: Command, target: &str, args: &Args) -> Resu
     // If the one that loads has ended, the other one could not go on: that is the first thing to say.
     succeeded("pg_restore", loaded)?;
     succeeded("pg_dump", dumped)
-}
-
-fn succeeded(program: &str, ended: std::io::Result<std::process::ExitStatus>) -> Result<(), Failure> {
-    match ended {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(Failure::local(format!(
-            "{program} failed ({status}): see its output above"
-        ))),
-        Err(error) => Err(Failure::local(format!("could not run {program}: {error}"))),
-    }
 }
 
 #[cfg(test)]

@@ -48,6 +48,8 @@ mod receipts;
 mod redaction;
 mod rejoin;
 mod requests;
+mod restored_tables;
+mod restored_timelines;
 mod rollouts;
 mod runbook;
 mod running;

@@ -1,0 +1,189 @@
+//! Loads tables in one transaction, which commits only if they have all rows of the source.
+
+use super::archive::Archive;
+use super::psql::{Psql, SETTINGS, objects};
+use super::selection::Selection;
+use super::toc::{Entry, Toc};
+use super::{Report, could_not_run, succeeded};
+use crate::failure::Failure;
+use crate::output;
+use std::io::{self, BufWriter, Write};
+use std::process::{Command, Stdio};
+
+/// The exit code of `psql` after it has lost its connection.
+const CONNECTION_LOST: i32 = 2;
+
+/// The source of the rows.
+#[derive(Clone, Copy)]
+pub enum Rows<'a> {
+    Archive,
+    /// A server that was recovered from a physical backup.
+    Server {
+        psql: &'a Psql,
+        /// Returns a `pg_dump` command for these relations.
+        pg_dump: &'a dyn Fn(&[&Entry]) -> Command,
+    },
+}
+
+/// Warns about everything that will be missing, and then loads `selection` into `target`.
+pub fn load(
+    archive: &Archive,
+    mut selection: Selection<'_>,
+    rows: Rows<'_>,
+    target: &Psql,
+    clean: bool,
+) -> Result<Report, Failure> {
+    let toc = selection.toc;
+    let mut report = Report::default();
+    let replaced = if clean { selection.relations() } else { Vec::new() };
+    let absent = target.absent(toc, &[selection.prerequisites(), replaced.clone()].concat())?;
+    for table in selection.tables() {
+        let has_rows = match rows {
+            Rows::Archive => selection.data_of(table).is_some(),
+            Rows::Server { .. } => !table.is_unlogged(),
+        };
+        if has_rows {
+            continue;
+        }
+        if clean && !absent.contains(&table.id) {
+            return Err(Failure::Refused {
+                id: "no-table-data".to_owned(),
+                message: format!("cannot replace {}: the source does not contain its rows", table.describe()),
+                next: "Backups, and dumps from a standby, omit the rows of unlogged tables. To restore only the \
+                       definition, drop the table first."
+                    .to_owned(),
+            });
+        }
+        report.warn(format!(
+            "{} will be empty: the source does not contain its rows",
+            table.describe()
+        ));
+    }
+    for warning in selection.not_restored() {
+        report.warn(warning);
+    }
+    let prerequisites = selection.prerequisites().into_iter().map(|entry| entry.id);
+    let (added, removed) = selection.adapt(&prerequisites.filter(|id| absent.contains(id)).collect());
+    for (link, needed) in removed {
+        let (link, needed) = (link.describe(), needed.describe());
+        report.warn(format!(
+            "{link} is not restored: {needed} does not exist in the target database"
+        ));
+    }
+    for entry in added {
+        eprintln!(
+            "also restoring {}, which the target database lacks",
+            output::plain(&entry.describe())
+        );
+    }
+    if clean {
+        for partition in target.other_partitions(toc, &replaced)? {
+            report.warn(format!(
+                "partition {partition} will be dropped: it is not part of the restored table"
+            ));
+        }
+    }
+
+    let (mut psql, input) = target.start(Stdio::null())?;
+    // Without the final COMMIT, the server rolls everything back.
+    let sent = send(archive, &selection, rows, &replaced, BufWriter::new(input));
+    let ended = psql.wait();
+    if sent.is_ok()
+        && !matches!(&ended, Ok(status) if status.code().is_some_and(|code| code != CONNECTION_LOST))
+    {
+        return Err(Failure::Unknown {
+            message: "lost the connection to the target database".to_owned(),
+            next: "The tables were restored completely or not at all. Check them before you retry."
+                .to_owned(),
+        });
+    }
+    let counts = succeeded("psql", ended)
+        .and(sent)
+        .map_err(|failure| Failure::Refused {
+            id: "local".to_owned(),
+            message: format!("could not load the tables: {}", failure.message()),
+            next: "The target database was not changed.".to_owned(),
+        })?;
+    report.set_counts(&counts);
+    Ok(report)
+}
+
+/// Writes the whole transaction. Returns the row counts of the source.
+fn send<'a>(
+    archive: &Archive,
+    selection: &Selection<'a>,
+    rows: Rows<'_>,
+    replaced: &[&Entry],
+    mut script: impl Write,
+) -> Result<Vec<(&'a Entry, u64)>, Failure> {
+    let toc = selection.toc;
+    let (before, after) = selection.definitions();
+    writeln!(script, "BEGIN;\n{SETTINGS}{}", drop_relations(toc, replaced)).map_err(unsent)?;
+    append("pg_restore", archive.script(&before)?, &mut script)?;
+    let counts = match rows {
+        Rows::Archive => archive.copy_data(&selection.data(), &mut script)?,
+        Rows::Server { psql, pg_dump } => {
+            let mut command = pg_dump(&selection.relations());
+            command.args(["--format=plain", "--section=data"]);
+            append("pg_dump", command, &mut script)?;
+            psql.count(toc, &selection.tables())?
+        }
+    };
+    // Hash values can differ between databases, so pg_dump may route such rows through the partitioned table.
+    let is_hashed = |entry: &&Entry| entry.definition.contains("\nPARTITION BY HASH ");
+    let check = check_counts(toc, &counts, !before.iter().any(is_hashed));
+    // Row security is not enabled yet.
+    writeln!(script, "{check}").map_err(unsent)?;
+    append("pg_restore", archive.script(&after)?, &mut script)?;
+    writeln!(script, "COMMIT;")
+        .and_then(|()| script.flush())
+        .map_err(unsent)?;
+    Ok(counts)
+}
+
+fn unsent(error: io::Error) -> Failure {
+    Failure::local(format!("could not write to psql: {error}"))
+}
+
+fn append(program: &str, mut command: Command, script: &mut impl Write) -> Result<(), Failure> {
+    let child = command.stdout(Stdio::piped()).spawn();
+    let mut child = child.map_err(|error| could_not_run(program, &error))?;
+    let output = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe.into());
+    let copied = output.and_then(|mut output| io::copy(&mut output, script));
+    let ended = child.wait();
+    copied.map_err(unsent)?;
+    succeeded(program, ended)
+}
+
+/// One statement for each kind, so that references among the tables do not matter. Without CASCADE, an object that
+/// would be lost makes the transaction fail.
+fn drop_relations(toc: &Toc, relations: &[&Entry]) -> String {
+    let block = format!(
+        "DECLARE statement text; BEGIN FOR statement IN \
+         SELECT format('DROP %s IF EXISTS %s', kind, string_agg(format('%I.%I', nsp, name), ', ')) FROM {} \
+         GROUP BY kind \
+         ORDER BY array_position(ARRAY['VIEW', 'MATERIALIZED VIEW', 'FOREIGN TABLE', 'TABLE', 'SEQUENCE'], kind) \
+         LOOP EXECUTE statement; END LOOP; END",
+        objects(toc, relations)
+    );
+    format!("{};", pg_quote::do_block(&block))
+}
+
+/// Fails unless the total is right and, if `each_table`, every single count.
+fn check_counts(toc: &Toc, counts: &[(&Entry, u64)], each_table: bool) -> String {
+    let tables: Vec<&Entry> = counts.iter().map(|(table, _)| *table).collect();
+    let expected: Vec<String> = counts.iter().map(|(_, rows)| rows.to_string()).collect();
+    let total: u64 = counts.iter().map(|(_, rows)| rows).sum();
+    let block = format!(
+        "DECLARE expected bigint[] := '{{{}}}'; t record; loaded bigint; total bigint := 0; BEGIN \
+         FOR t IN SELECT format('%I.%I', nsp, name) AS name, n FROM {} LOOP \
+           EXECUTE 'SELECT count(*) FROM ONLY ' || t.name INTO loaded; total := total + loaded; \
+           IF {each_table} AND loaded <> expected[t.n] THEN \
+             RAISE 'table % has % rows, but the source has %', t.name, loaded, expected[t.n]; END IF; \
+         END LOOP; \
+         IF total <> {total} THEN RAISE 'the tables have % rows, but the source has {total}', total; END IF; END",
+        expected.join(","),
+        objects(toc, &tables)
+    );
+    format!("{};", pg_quote::do_block(&block))
+}

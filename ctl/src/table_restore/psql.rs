@@ -1,0 +1,136 @@
+//! Runs SQL through `psql`, which connects exactly as `pg_dump` and `pg_restore` do.
+
+use super::toc::{Entry, Toc};
+use super::{could_not_run, succeeded};
+use crate::failure::Failure;
+use crate::pg_tools;
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Child, ChildStdin, Stdio};
+
+pub struct Psql {
+    pub program: PathBuf,
+    pub connection: String,
+    /// See [`pg_tools::PostgresSection::default_role`].
+    pub default_role: Option<(&'static str, String)>,
+}
+
+impl Psql {
+    /// Starts a session that stops at the first error.
+    pub(super) fn start(&self, output: Stdio) -> Result<(Child, ChildStdin), Failure> {
+        let failed = |error: std::io::Error| could_not_run("psql", &error);
+        let mut child = pg_tools::script_runner(&self.program)
+            .args(["-AtXq", "--no-password", "--set=ON_ERROR_STOP=1", "--file=-"])
+            .arg(format!("--dbname={}", self.connection))
+            .envs(self.default_role.clone())
+            .stdin(Stdio::piped())
+            .stdout(output)
+            .spawn()
+            .map_err(failed)?;
+        let input = child.stdin.take();
+        let input = input.ok_or_else(|| Failure::local("could not open a pipe to psql"))?;
+        Ok((child, input))
+    }
+
+    /// The output lines of one query.
+    fn lines(&self, query: &str) -> Result<Vec<String>, Failure> {
+        let (child, mut input) = self.start(Stdio::piped())?;
+        let written = writeln!(input, "{SETTINGS}{query}");
+        drop(input);
+        let output = child
+            .wait_with_output()
+            .map_err(|error| could_not_run("psql", &error))?;
+        succeeded("psql", Ok(output.status))?;
+        written.map_err(|error| could_not_run("psql", &error))?;
+        Ok(String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .map(str::to_owned)
+            .collect())
+    }
+
+    fn numbers<T: std::str::FromStr>(&self, query: &str) -> Result<Vec<T>, Failure> {
+        let parse = |line: String| {
+            line.parse()
+                .map_err(|_| Failure::local(format!("unexpected output from psql: {line:?}")))
+        };
+        self.lines(query)?.into_iter().map(parse).collect()
+    }
+
+    /// Counts the rows of each table.
+    pub fn count<'a>(&self, toc: &Toc, tables: &[&'a Entry]) -> Result<Vec<(&'a Entry, u64)>, Failure> {
+        let counts = self.numbers(&format!(
+            "SELECT format('SELECT count(*) FROM ONLY %I.%I', nsp, name) FROM {} ORDER BY n \\gexec",
+            objects(toc, tables)
+        ))?;
+        if counts.len() != tables.len() {
+            return Err(Failure::local("could not count the rows of all tables"));
+        }
+        Ok(tables.iter().copied().zip(counts).collect())
+    }
+
+    /// The IDs of the entries for which the database has no object of that name. Kinds that are not checked count as
+    /// present: if one is absent, loading fails.
+    pub(super) fn absent(&self, toc: &Toc, entries: &[&Entry]) -> Result<BTreeSet<u32>, Failure> {
+        let ids = self.numbers(&format!(
+            "SELECT id FROM {} LEFT JOIN pg_namespace s ON s.nspname = o.nsp WHERE NOT CASE \
+             WHEN kind = 'SCHEMA' THEN EXISTS (SELECT FROM pg_namespace WHERE nspname = name) \
+             WHEN kind = 'PUBLICATION' THEN EXISTS (SELECT FROM pg_publication WHERE pubname = name) \
+             WHEN kind IN ('TYPE', 'DOMAIN') \
+               THEN EXISTS (SELECT FROM pg_type WHERE typnamespace = s.oid AND typname = name) \
+             WHEN kind = 'FUNCTION' \
+               THEN EXISTS (SELECT FROM pg_proc WHERE pronamespace = s.oid AND starts_with(name, proname || '(')) \
+             WHEN kind IN ('TABLE', 'FOREIGN TABLE', 'VIEW', 'MATERIALIZED VIEW', 'SEQUENCE') \
+               THEN EXISTS (SELECT FROM pg_class WHERE relnamespace = s.oid AND relname = name::name) \
+             ELSE true END;",
+            objects(toc, entries)
+        ))?;
+        Ok(ids.into_iter().collect())
+    }
+
+    /// The names of the partitions of `tables` that are not among `tables`.
+    pub(super) fn other_partitions(&self, toc: &Toc, tables: &[&Entry]) -> Result<Vec<String>, Failure> {
+        self.lines(&format!(
+            "WITH live AS (SELECT to_regclass(format('%I.%I', nsp, name)) AS rel FROM {}) \
+             SELECT relid FROM live, pg_partition_tree(rel) EXCEPT SELECT rel FROM live ORDER BY 1;",
+            objects(toc, tables)
+        ))
+    }
+}
+
+pub(super) const SETTINGS: &str =
+    "SET search_path = pg_catalog, pg_temp; SET statement_timeout = 0; SET client_min_messages = warning;\n";
+
+/// A `FROM` item `o` with one row for each entry: `id`, `kind`, `nsp`, `name`, and its position `n`, from 1.
+///
+/// Names are written in hexadecimal, which is safe in any encoding.
+pub(super) fn objects(toc: &Toc, entries: &[&Entry]) -> String {
+    let ids: Vec<String> = entries.iter().map(|entry| entry.id.to_string()).collect();
+    let array = |field: fn(&Entry) -> &[u8]| {
+        let hex = |entry: &&Entry| {
+            field(entry)
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
+        };
+        let values: Vec<String> = entries
+            .iter()
+            .map(|entry| format!("\"{}\"", hex(entry)))
+            .collect();
+        format!("'{{{}}}'::text[]", values.join(","))
+    };
+    let decoded = ["kind", "nsp", "name"].map(|column| {
+        format!(
+            "convert_from(decode({column}, 'hex'), '{}') AS {column}",
+            toc.encoding
+        )
+    });
+    format!(
+        "(SELECT id, {}, n FROM unnest('{{{}}}'::bigint[], {}, {}, {}) WITH ORDINALITY u (id, kind, nsp, name, n)) o",
+        decoded.join(", "),
+        ids.join(","),
+        array(|entry| entry.kind.as_bytes()),
+        array(|entry| &entry.schema),
+        array(|entry| &entry.name)
+    )
+}

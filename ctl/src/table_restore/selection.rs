@@ -1,0 +1,257 @@
+//! Decides which entries of an archive belong to a set of tables.
+
+use super::toc::{Entry, Section, Toc};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Kinds of objects that are created with a table that needs them, if the target database lacks them.
+const CREATED_IF_ABSENT: [&str; 5] = ["SCHEMA", "TYPE", "DOMAIN", "FUNCTION", "SEQUENCE"];
+/// Kinds of entries that link a table to another relation or a publication. A table is usable without them.
+const LINKS: [&str; 3] = ["FK CONSTRAINT", "PUBLICATION TABLE", "TABLE ATTACH"];
+
+#[derive(Clone)]
+pub struct Selection<'a> {
+    pub toc: &'a Toc,
+    /// The entries that are part of each entry.
+    parts: BTreeMap<u32, Vec<&'a Entry>>,
+    ids: BTreeSet<u32>,
+}
+
+impl<'a> Selection<'a> {
+    /// Selects `roots` with their partitions, inheritance children, and everything that is part of those.
+    pub fn of(toc: &'a Toc, roots: impl IntoIterator<Item = &'a Entry>) -> Selection<'a> {
+        let mut selection = Selection {
+            toc,
+            parts: parts(toc),
+            ids: BTreeSet::new(),
+        };
+        for root in roots {
+            selection
+                .ids
+                .extend(selection.with_parts(root).map(|entry| entry.id));
+        }
+        // If the parent index is not restored, ATTACH PARTITION attaches the partition's index.
+        for entry in toc.entries.iter().filter(|entry| entry.kind == "INDEX ATTACH") {
+            let mut linked = toc.dependencies(entry).filter(|it| it.is_table()).peekable();
+            if linked.peek().is_some() && linked.all(|table| selection.contains(table)) {
+                selection.ids.insert(entry.id);
+            }
+        }
+        selection
+    }
+
+    fn with_parts(&self, root: &'a Entry) -> impl Iterator<Item = &'a Entry> + use<'a> {
+        let mut found = BTreeMap::new();
+        let mut pending = vec![root];
+        while let Some(entry) = pending.pop() {
+            if found.insert(entry.id, entry).is_none() {
+                pending.extend(self.parts.get(&entry.id).into_iter().flatten());
+            }
+        }
+        found.into_values()
+    }
+
+    fn contains(&self, entry: &Entry) -> bool {
+        self.ids.contains(&entry.id)
+    }
+
+    /// In the order of the archive.
+    pub fn entries(&self) -> impl Iterator<Item = &'a Entry> {
+        self.toc.entries.iter().filter(|entry| self.contains(entry))
+    }
+
+    pub fn relations(&self) -> Vec<&'a Entry> {
+        self.entries().filter(|entry| entry.is_relation()).collect()
+    }
+
+    /// The tables that store rows.
+    pub fn tables(&self) -> Vec<&'a Entry> {
+        self.entries().filter(|entry| entry.stores_rows()).collect()
+    }
+
+    pub fn data_of(&self, table: &Entry) -> Option<&'a Entry> {
+        let parts = self.parts.get(&table.id)?;
+        parts.iter().copied().find(|part| part.kind == "TABLE DATA")
+    }
+
+    /// The objects outside the selection that it needs.
+    pub fn prerequisites(&self) -> Vec<&'a Entry> {
+        self.needed_through(|_| true)
+    }
+
+    /// Also follows the dependencies of the prerequisites that can be created, if `is_followed`.
+    fn needed_through(&self, is_followed: impl Fn(&Entry) -> bool) -> Vec<&'a Entry> {
+        let mut needed = BTreeMap::new();
+        let mut pending: Vec<&Entry> = self.entries().collect();
+        while let Some(entry) = pending.pop() {
+            for other in self.toc.dependencies(entry).filter(|other| !self.contains(other)) {
+                if needed.insert(other.id, other).is_none() && can_be_created(other) && is_followed(other) {
+                    pending.push(other);
+                }
+            }
+        }
+        let is_object = |entry: &&Entry| !matches!(entry.kind.as_str(), "INDEX" | "CONSTRAINT");
+        needed.into_values().filter(is_object).collect()
+    }
+
+    /// Adapts the selection to a database that lacks the `absent` prerequisites. Returns those that were added, and
+    /// each entry that was removed with its absent prerequisite.
+    pub fn adapt(&mut self, absent: &BTreeSet<u32>) -> (Vec<&'a Entry>, Vec<(&'a Entry, &'a Entry)>) {
+        let is_absent = |entry: &Entry| absent.contains(&entry.id);
+        let toc = self.toc;
+        let links = self
+            .entries()
+            .filter(|entry| LINKS.contains(&entry.kind.as_str()));
+        let removed: Vec<_> = links
+            .filter_map(|link| {
+                let mut needed = toc.dependencies(link);
+                Some((link, needed.find(|it| is_absent(it) && !can_be_created(it))?))
+            })
+            .collect();
+        for (link, _) in &removed {
+            for entry in self.with_parts(link) {
+                self.ids.remove(&entry.id);
+            }
+        }
+        let mut added = self.needed_through(is_absent);
+        added.retain(|entry| is_absent(entry) && can_be_created(entry));
+        for entry in &added {
+            // The owner of such a sequence is a table that is not restored.
+            let parts = self
+                .with_parts(entry)
+                .filter(|part| part.kind != "SEQUENCE OWNED BY");
+            self.ids.extend(parts.map(|part| part.id));
+        }
+        (added, removed)
+    }
+
+    /// Warnings about objects that depend on the selection and are not restored with it.
+    pub fn not_restored(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let mut affected = self.ids.clone();
+        let mut covered = self.ids.clone();
+        // An archive lists each object after its dependencies.
+        for entry in &self.toc.entries {
+            if covered.contains(&entry.id) || entry.kind == "INDEX ATTACH" {
+                continue;
+            }
+            let mut causes = self.toc.dependencies(entry);
+            if let Some(cause) = causes.find(|cause| affected.contains(&cause.id)) {
+                warnings.push(format!(
+                    "{} is not restored, although it depends on {}",
+                    entry.describe(),
+                    cause.describe()
+                ));
+                covered.extend(self.with_parts(entry).map(|part| part.id));
+                if !entry.is_table() {
+                    affected.insert(entry.id);
+                }
+            }
+        }
+        let with_oids = self.tables().into_iter().filter(|table| has_oid_column(table));
+        warnings.extend(with_oids.map(|table| {
+            format!(
+                "large objects that {} refers to are not restored",
+                table.describe()
+            )
+        }));
+        warnings
+    }
+
+    /// The entries to restore before the rows, and those to restore after them.
+    pub fn definitions(&self) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
+        // Attaching to an existing table creates missing indexes, which would conflict with the restored ones.
+        let (attachments, others): (Vec<_>, Vec<_>) = self.entries().partition(|entry| {
+            let mut tables = self.toc.dependencies(entry).filter(|it| it.is_table());
+            entry.kind == "TABLE ATTACH" && tables.any(|table| !self.contains(table))
+        });
+        let others = others.into_iter().filter(|entry| entry.section != Section::Data);
+        let (before, mut after): (Vec<_>, Vec<_>) =
+            others.partition(|entry| entry.section == Section::PreData);
+        after.extend(attachments);
+        (before, after)
+    }
+
+    /// The rows and the sequence values.
+    pub fn data(&self) -> Vec<&'a Entry> {
+        self.entries()
+            .filter(|entry| entry.section == Section::Data)
+            .collect()
+    }
+}
+
+fn can_be_created(entry: &Entry) -> bool {
+    CREATED_IF_ABSENT.contains(&entry.kind.as_str())
+}
+
+fn has_oid_column(table: &Entry) -> bool {
+    let words = table
+        .definition
+        .lines()
+        .flat_map(|line| line.split_whitespace().skip(1));
+    words
+        .map(|word| word.trim_end_matches([',', '[', ']']))
+        .any(|word| word == "oid" || word.ends_with(".lo"))
+}
+
+/// Maps each entry to its parts. A partition or an inheritance child is a part of each of its parents.
+fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
+    let named: BTreeMap<(&[u8], &[u8]), &Entry> = toc
+        .entries
+        .iter()
+        .filter(|entry| entry.is_relation() || entry.kind == "DOMAIN")
+        .map(|entry| ((entry.schema.as_slice(), entry.name.as_slice()), entry))
+        .collect();
+    let mut parts: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
+    for entry in &toc.entries {
+        let by_name = |name: &[u8]| named.get(&(entry.schema.as_slice(), name)).copied();
+        let mut dependencies = toc.dependencies(entry);
+        let owners: Vec<&Entry> = match entry.kind.as_str() {
+            "TABLE" | "FOREIGN TABLE" => dependencies.filter(|other| inherits(entry, other)).collect(),
+            "TABLE ATTACH" => {
+                let partition = by_name(&entry.name);
+                for parent in dependencies.filter(|other| other.is_table()) {
+                    parts.entry(parent.id).or_default().extend(partition);
+                }
+                partition.into_iter().collect()
+            }
+            "TABLE DATA"
+            | "MATERIALIZED VIEW DATA"
+            | "ROW SECURITY"
+            | "SEQUENCE SET"
+            | "SEQUENCE OWNED BY" => by_name(&entry.name).into_iter().collect(),
+            // These are named "TABLE OBJECT", and can depend on other tables too.
+            "DEFAULT" | "CONSTRAINT" | "CHECK CONSTRAINT" | "FK CONSTRAINT" | "TRIGGER" | "RULE"
+            | "POLICY" => {
+                let spaces = (0..entry.name.len()).filter(|at| entry.name[*at] == b' ');
+                let candidates = spaces.filter_map(|at| by_name(&entry.name[..at]));
+                let owner = candidates.max_by_key(|table| entry.dependencies.contains(&table.id));
+                owner.into_iter().collect()
+            }
+            "INDEX" | "STATISTICS" | "SEQUENCE" | "PUBLICATION TABLE" => dependencies
+                .find(|other| other.is_relation())
+                .into_iter()
+                .collect(),
+            "COMMENT" | "ACL" | "SECURITY LABEL" | "STATISTICS DATA" => dependencies.take(1).collect(),
+            _ => Vec::new(),
+        };
+        for owner in owners {
+            parts.entry(owner.id).or_default().push(entry);
+        }
+    }
+    parts
+}
+
+/// A table also depends on another one whose row type it uses. Before version 14, `pg_dump` attaches a partition in
+/// the partition's own entry.
+fn inherits(table: &Entry, dependency: &Entry) -> bool {
+    let name = String::from_utf8_lossy(&dependency.name).replace('"', "\"\"");
+    let clause = table.definition.split_once("\nINHERITS (").map(|(_, rest)| rest);
+    let mut attachment = table
+        .definition
+        .lines()
+        .filter(|line| line.contains(" ATTACH PARTITION "));
+    dependency.is_table()
+        && clause
+            .or(attachment.next())
+            .is_some_and(|text| text.contains(&name))
+}

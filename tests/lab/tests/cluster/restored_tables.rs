@@ -1,0 +1,155 @@
+//! `restore --table` and `dump restore --table`: a table comes back with everything that belongs to it.
+
+use crate::archive::{Rescue, archived_up_to_now, place};
+use crate::scene::in_sync;
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, sql};
+use serde_json::Value;
+
+const DROP: &str = "DROP TABLE events, notes CASCADE";
+
+fn total(report: &Value) -> u64 {
+    let counts = report["row_counts"].as_array().into_iter().flatten();
+    counts.filter_map(|count| count["rows"].as_u64()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "tables").data_nodes(1);
+    let mut cluster = builder.repository(&place(&lab)?).build()?;
+    let (primary, address) = in_sync(&mut cluster).await?;
+    for database in ["shop", "empty"] {
+        sql::query(address, &format!("CREATE DATABASE {database}")).await?;
+    }
+    let shop = async |text: &str| sql::query_in(address, "shop", text).await;
+    shop(include_str!("restored_tables.sql")).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    archived_up_to_now(&cluster, &primary).await?;
+    let dumps = cluster
+        .pgctl_ok(&["dump", "create", "--database", "shop", "-o", "json"])
+        .await?;
+    let dumps: Value = serde_json::from_str(&dumps)?;
+    let dump = dumps[0]["id"].as_str().context("no dump")?;
+
+    let rescue = Rescue::new(&lab, &cluster, "rescue").await?;
+    let home = rescue
+        .into
+        .parent()
+        .context("no directory")?
+        .display()
+        .to_string();
+    let (config, bin_dir) = (cluster.config_of("n1"), rescue.bin_dir.display().to_string());
+    let connection = |name: &str| {
+        format!(
+            "host={} port={} user=postgres dbname={name}",
+            address.ip(),
+            address.port()
+        )
+    };
+    let target = connection("shop");
+    let common = ["--config", &config, "--bin-dir", &bin_dir, "-o", "json"];
+    let from_backup = ["restore", "--scratch", &home, "--database", "shop"];
+    let from_dump = ["dump", "restore", dump];
+    let restore = |source: &[&str], options: &[&str]| -> Result<Value> {
+        Ok(serde_json::from_str(
+            &rescue.pgctl(&[source, &common, options].concat())?,
+        )?)
+    };
+    // All definitions and rows. Recovery advances sequences, so their values are checked separately.
+    let content = || -> Result<String> {
+        let script = rescue.run(&rescue.bin_dir.join("pg_dump"), &["--dbname", &target])?;
+        let lines = script
+            .lines()
+            .filter(|line| !line.contains("restrict ") && !line.contains("setval"));
+        Ok(lines.collect::<Vec<_>>().join("\n"))
+    };
+    shop("DROP VIEW recent; DROP TABLE refunds").await?;
+    let original = content()?;
+    let both = [
+        "--table",
+        "events",
+        "--table",
+        "public.notes",
+        "--dbname",
+        &target,
+    ];
+
+    for source in [&from_backup[..], &from_dump] {
+        shop(DROP).await?;
+        let report = restore(source, &both)?;
+        ensure!(total(&report) == 1003, "{report}");
+        let missing = report["missing"].to_string();
+        ensure!(
+            missing.contains("public.recent") && missing.contains("refunds_event_fkey"),
+            "{report}"
+        );
+        ensure!(report["missing"].as_array().map(Vec::len) == Some(2), "{report}");
+        ensure!(
+            content()? == original,
+            "{source:?}: {}\ninstead of\n{original}",
+            content()?
+        );
+        let next = shop("SELECT nextval('events_id_seq') > 1000 AND nextval('notes_id_seq') > 2").await?;
+        ensure!(
+            next == [[Some("t".to_owned())]],
+            "{source:?} did not restore the sequences"
+        );
+
+        // One partition is replaced and attached to the existing table.
+        shop("DELETE FROM events WHERE id > 900").await?;
+        let report = restore(source, &["--table", "events_new", "--clean", "--dbname", &target])?;
+        ensure!(
+            total(&report) == 501 && content()? == original,
+            "{source:?}: {report}"
+        );
+
+        // A failure after the rows are loaded leaves the existing tables alone.
+        shop("DELETE FROM events; UPDATE customers SET id = 2").await?;
+        let changed = content()?;
+        let clean = [&both[..], &["--clean"]].concat();
+        ensure!(restore(source, &clean).is_err(), "the foreign key is violated");
+        ensure!(
+            content()? == changed,
+            "{source:?} changed the database and failed"
+        );
+        shop("UPDATE customers SET id = 1").await?;
+        restore(source, &clean)?;
+        ensure!(content()? == original, "{source:?} with --clean");
+
+        let unknown = restore(
+            source,
+            &[
+                "--table", "notes", "--table", "nowhere", "--clean", "--dbname", &target,
+            ],
+        );
+        ensure!(unknown.is_err(), "{unknown:?}");
+    }
+
+    let unlogged = restore(
+        &from_backup,
+        &["--table", "cache", "--clean", "--dbname", &target],
+    );
+    ensure!(unlogged.is_err() && content()? == original, "{unlogged:?}");
+
+    // Another database lacks the schema, the type, the function, the sequence and the referenced table.
+    let report = restore(
+        &from_dump,
+        &["--table", "events", "--dbname", &connection("empty")],
+    )?;
+    ensure!(
+        report["missing"].to_string().contains("events_customer_fkey"),
+        "{report}"
+    );
+    let added = "INSERT INTO events DEFAULT VALUES RETURNING concat_ws(' ', id, ticket, (SELECT count(*) FROM events))";
+    let added = sql::query_in(address, "empty", added).await?;
+    ensure!(added == [[Some("1001 1001 1000".to_owned())]], "{added:?}");
+
+    let file = format!("{home}/events.dump");
+    let report = restore(&from_backup, &["--table", "events", "--dump", &file])?;
+    ensure!(
+        total(&report) == 1000 && report["missing"].to_string().contains("public.state"),
+        "{report}"
+    );
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! Restores give the rows of their target, whatever the timelines in the archive are.
+
+use crate::archive::{Rescue, archived_up_to_now, incarnations, place};
+use crate::scene::{RECOVERY, in_sync};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, sql, wait_until};
+use std::fs;
+use std::net::SocketAddr;
+
+const ROWS: &str = "SELECT string_agg(a::text, ' ' ORDER BY a) FROM t";
+
+/// Commits a row, and returns the time of that commit with its microseconds.
+async fn add(address: SocketAddr, row: u32) -> Result<String> {
+    sql::query(address, &format!("INSERT INTO t VALUES ({row})")).await?;
+    sql::value(
+        address,
+        &format!("SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE a = {row}"),
+    )
+    .await
+}
+
+async fn expect_rows(address: SocketAddr, expected: &str) -> Result<()> {
+    let rows = wait_until("recovery has ended", RECOVERY, || async {
+        ensure!(
+            sql::value(address, "SELECT pg_is_in_recovery()").await? == "f",
+            "still in recovery"
+        );
+        sql::value(address, ROWS).await
+    })
+    .await?;
+    if rows != expected {
+        let error = anyhow::anyhow!("restored rows {rows} instead of {expected}");
+        lab::forbid_retry(&error);
+        return Err(error);
+    }
+    Ok(())
+}
+
+async fn restore_in_place(cluster: &Cluster, target: &[&str], expected: &str) -> Result<()> {
+    cluster
+        .pgctl_ok(&[&["restore", "--in-place", "--yes"], target].concat())
+        .await?;
+    cluster.pgctl_ok(&["restore", "--commit", "--yes"]).await?;
+    expect_rows(cluster.node("n1").pg_address()?, expected).await
+}
+
+async fn restore_into(rescue: &Rescue, target: &[&str], expected: &str) -> Result<()> {
+    rescue.restore(target)?;
+    rescue.start().await?;
+    expect_rows(rescue.address, expected)
+        .await
+        .with_context(|| format!("{target:?}: {}", rescue.said()))?;
+    rescue.stop()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_restores_reach_abandoned_history_to_the_microsecond() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "again")
+        .data_nodes(1)
+        .parameter("track_commit_timestamp", "on");
+    let mut cluster = builder.repository(&place(&lab)?).build()?;
+    let (primary, address) = in_sync(&mut cluster).await?;
+    sql::query(address, "CREATE TABLE t (a int)").await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let one = add(address, 1).await?;
+    let two = add(address, 2).await?;
+    let lsn = sql::value(address, "SELECT pg_current_wal_lsn()").await?;
+    let xid = sql::value(address, "SELECT xmin FROM t WHERE a = 2").await?;
+    sql::query(address, "SELECT pg_create_restore_point('two')").await?;
+    let timeline = sql::value(
+        address,
+        "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int",
+    )
+    .await?;
+    let three = add(address, 3).await?;
+    add(address, 4).await?;
+    archived_up_to_now(&cluster, &primary).await?;
+
+    restore_in_place(&cluster, &["--to-time", &one], "1").await?;
+    let ten = add(address, 10).await?;
+    add(address, 11).await?;
+    archived_up_to_now(&cluster, &primary).await?;
+
+    let rescue = Rescue::new(&lab, &cluster, "rescue").await?;
+    restore_into(&rescue, &["--to-time", &two], "1 2").await?;
+    restore_into(&rescue, &["--to-name", "two"], "1 2").await?;
+    for target in [["--to-lsn", &lsn], ["--to-xid", &xid]] {
+        let guessed = rescue.restore(&target);
+        ensure!(
+            guessed.is_err() && !rescue.into.exists(),
+            "{target:?} is ambiguous: {guessed:?}"
+        );
+        restore_into(
+            &rescue,
+            &[&target[..], &["--timeline", &timeline]].concat(),
+            "1 2",
+        )
+        .await?;
+    }
+
+    restore_in_place(&cluster, &["--to-time", &three, "--exclusive"], "1 2").await?;
+    add(address, 20).await?;
+    archived_up_to_now(&cluster, &primary).await?;
+    // The second restore abandoned a timeline that is not an ancestor of the current one.
+    restore_in_place(&cluster, &["--to-time", &ten], "1 10").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_restores_although_its_timelines_predate_the_archive() -> Result<()> {
+    let lab = Lab::new()?;
+    let (repository, key) = (place(&lab)?, lab.dir().join("repository.key"));
+    fs::write(&key, "0f".repeat(32))?;
+    let builder = Cluster::builder(&lab, "late").data_nodes(1);
+    let mut cluster = builder.encrypted_repository("far", &repository, &key).build()?;
+    let (primary, address) = in_sync(&mut cluster).await?;
+    sql::query(address, "CREATE TABLE t AS SELECT 1 AS a").await?;
+    for _ in 0..2 {
+        cluster.pgctl_ok(&["restart", "--in-place", "--yes"]).await?;
+        cluster.wait_for_primary(RECOVERY).await?;
+    }
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    sql::query(address, "INSERT INTO t VALUES (2)").await?;
+    archived_up_to_now(&cluster, &primary).await?;
+
+    let directory = incarnations(&repository)?
+        .pop()
+        .context("no incarnation")?
+        .join("history");
+    let mut histories: Vec<_> = fs::read_dir(directory)?
+        .flatten()
+        .map(|file| file.path())
+        .collect();
+    histories.sort();
+    let own = histories.pop().context("no history file")?;
+    ensure!(
+        !histories.is_empty(),
+        "the timeline has no ancestor with a history file"
+    );
+    let rescue = Rescue::new(&lab, &cluster, "rescue").await?;
+    for absent in [histories, vec![own]] {
+        absent.iter().try_for_each(fs::remove_file)?;
+        restore_into(&rescue, &[], "1 2").await?;
+        cluster.pgctl_ok(&["backup", "drill"]).await?;
+    }
+    restore_in_place(&cluster, &["--to-immediate"], "1").await
+}
