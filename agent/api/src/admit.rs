@@ -2,8 +2,8 @@
 
 use super::refusal;
 use agent_core::cluster::{
-    Applied, ClusterState, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, Unfit, choose_target,
-    fit_for_switchover, keeps_all_slots,
+    Applied, ClusterState, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, TARGET_MAX_AGE, Unfit,
+    choose_target, fit_for_switchover, keeps_all_slots,
 };
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::units::{Size, Span};
@@ -140,14 +140,14 @@ pub(super) fn new_member(state: &ClusterState, name: &str, peer: &str) -> Result
     }
 }
 
-/// Whether a member can be removed, whose agent `answers` or not. The state machine checks it again; here, before the node has
-/// lost its vote.
+/// Whether a member can be removed. The Raft leader checks the voters.
 pub(super) fn leaving_member(
     state: &ClusterState,
     name: &str,
-    answers: impl Fn(NodeId) -> bool,
+    overview: &dyn Overview,
 ) -> Result<NodeId, Status> {
     let node = member(state, name)?;
+    let responds = is_reporting(overview, node);
     if state.holder == Some(node) {
         let message = format!("cannot remove node \"{name}\": it is the primary");
         return Err(refusal::conflict(
@@ -156,14 +156,41 @@ pub(super) fn leaving_member(
             "Run \"pgctl switchover\" first.",
         ));
     }
+    if responds && state.strict_mode_needs(node) {
+        return Err(refusal::conflict(
+            "standby-needed",
+            format!(
+                "cannot remove node \"{name}\": in strict mode, commits would block for lack of standbys"
+            ),
+            "Add another standby first, or change \"sync_mode\" or \"sync_standbys\" with \"pgctl config set\".",
+        ));
+    }
+    if responds && state.voters.votes(node) && state.holder.is_some() && !lease_is_held(state, overview) {
+        return Err(refusal::conflict(
+            "no-primary",
+            format!("cannot remove node \"{name}\": its vote is needed until a primary holds the lease"),
+            "Run \"pgctl explain\", and retry when the cluster has a primary.",
+        ));
+    }
     // Commits may wait for one that is gone for good; one that lives is let go first.
-    let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (answers(node) || !rule.names_data());
+    let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (responds || !rule.names_data());
     if state.sync.iter().any(must_leave) {
         let message = format!("cannot remove node \"{name}\": it is in the synchronous set");
         let next = format!("Run \"pgctl member maintenance {name} on\" first.");
         return Err(refusal::conflict("in-synchronous-set", message, &next));
     }
     Ok(node)
+}
+
+fn is_reporting(overview: &dyn Overview, node: NodeId) -> bool {
+    overview.report_age(node).is_some_and(|age| age <= TARGET_MAX_AGE)
+}
+
+/// Whether the primary has recently reported a valid lease. Only then can a change of voters complete.
+pub(super) fn lease_is_held(state: &ClusterState, overview: &dyn Overview) -> bool {
+    let holder = state.holder.filter(|holder| is_reporting(overview, *holder));
+    let held = holder.and_then(|holder| overview.view().reports.get(&holder)?.1.holder);
+    held.is_some_and(|held| held.epoch == state.epoch && !held.left.is_zero())
 }
 
 /// Whether a failover with that risk may be ordered.

@@ -15,8 +15,7 @@ use super::progress::{Kind, ProgressStream, Watched, follow};
 use super::visits::Told;
 use super::{access, describe, fence, own_server, refusal, restarts, settings, site};
 use agent_core::cluster::{
-    AccessChange, Command, Member, MemberKind, PlannedSwitchover, TARGET_MAX_AGE, UPGRADE_LEVEL,
-    normalize_tag,
+    AccessChange, Command, Member, MemberKind, PlannedSwitchover, UPGRADE_LEVEL, normalize_tag,
 };
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
@@ -331,14 +330,12 @@ impl Control for ControlService {
         if earlier(&state, &request)?.is_some() {
             return Ok(Response::new(wire::Change { changed: true }));
         }
-        let node = leaving_member(&state, &name, |node| {
-            let age = self.overview.report_age(node);
-            age.is_some_and(|age| age <= TARGET_MAX_AGE)
-        })?;
+        let node = leaving_member(&state, &name, self.overview.as_ref())?;
         self.consensus
             .remove_member(request, node)
             .await
             .map_err(refusal::of_propose)?;
+        super::visibility::wait_until_settled(self.consensus.as_ref(), self.overview.as_ref()).await;
         self.wait_until_visible().await;
         Ok(Response::new(wire::Change { changed: true }))
     }

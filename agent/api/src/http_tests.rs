@@ -72,8 +72,10 @@ pub(super) fn serving(at_ms: u64) -> HealthSnapshot {
         lowered: Vec::new(),
         outside_slots: None,
         certified: None,
+        wal_scan: None,
     };
     HealthSnapshot {
+        membership: Default::default(),
         patroni_compatible: false,
         taken: Default::default(),
         server_started: None,

@@ -31,6 +31,16 @@ pub(super) fn visible_index(consensus: &dyn Consensus, overview: &dyn Overview) 
         .min()
 }
 
+/// After the removal of a silent node, for which the Raft leader does not wait: waits until a running primary has dropped
+/// the old voter set, so that the cluster tolerates as many failures as its new size allows.
+pub(super) async fn wait_until_settled(consensus: &dyn Consensus, overview: &dyn Overview) {
+    poll(VISIBLE_TIMEOUT, || {
+        let state = consensus.state();
+        !state.voters.unsettled() || !super::admit::lease_is_held(&state, overview)
+    })
+    .await;
+}
+
 /// After a switchover: waits until the former primary streams from the new one, so that it can be the next target.
 pub(super) async fn wait_until_rejoined(consensus: &dyn Consensus, overview: &dyn Overview, node: NodeId) {
     poll(REJOIN_TIMEOUT, || {

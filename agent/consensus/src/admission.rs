@@ -4,8 +4,8 @@
 //! number. So an agent that comes without its state gets a fresh number even where its name is known, and it gets one
 //! only if no agent lives under the old.
 
-use super::membership;
 use super::node::{Node, Refusal, wall_time};
+use super::removal;
 use super::wire;
 use agent_core::cluster::{Applied, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
@@ -78,7 +78,7 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
         member,
         at: wall_time(),
     };
-    match membership::leave_group_then(node, number, command, PROPOSE_DEADLINE).await? {
+    match removal::leave_group_then(node, number, command, PROPOSE_DEADLINE).await? {
         Applied::Member { node: fresh } => Ok(fresh),
         _ => Err(Refusal::conflict(
             "request-reused",

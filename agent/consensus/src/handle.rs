@@ -9,7 +9,7 @@ use super::store::DiskJobs;
 use super::supervisor::RaftHealth;
 use super::too_old::TooOld;
 use super::wire;
-use agent_core::cluster::{Applied, ClusterState, Command, Member};
+use agent_core::cluster::{Applied, ClusterState, Command, Member, Membership};
 use agent_core::health::LogWrites;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::units::Span;
@@ -118,6 +118,11 @@ impl ConsensusHandle {
             true => self.node.view.state().members.keys().copied().collect(),
             false => Vec::new(),
         };
+        // The leader would have to start an interrupted removal over.
+        let attempt = match change {
+            Change::RemoveMember { .. } => deadline,
+            Change::Propose(_) | Change::AddMember { .. } => ATTEMPT,
+        };
         let mut guesses = members.into_iter().cycle();
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -134,7 +139,7 @@ impl ConsensusHandle {
             tried = true;
             let outcome = match guess.or(self.node.raft_leader()) {
                 Some(leader) if leader != self.node.id() => {
-                    self.forward(leader, &change, left.min(ATTEMPT)).await
+                    self.forward(leader, &change, left.min(attempt)).await
                 }
                 _ => perform_here(&self.node, change.clone(), left).await,
             };
@@ -251,6 +256,10 @@ impl Consensus for ConsensusHandle {
 
     fn node_id(&self) -> NodeId {
         self.node.id()
+    }
+
+    fn membership(&self) -> Membership {
+        *self.node.own_membership.borrow()
     }
 
     fn raft_leader(&self) -> Option<NodeId> {

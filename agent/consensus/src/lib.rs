@@ -31,6 +31,7 @@ mod membership;
 mod network;
 mod node;
 mod raft_timing;
+mod removal;
 mod rpc;
 mod server;
 mod startup;

@@ -11,7 +11,7 @@ use agent_core::ids::{NodeId, RequestId};
 use agent_core::units::Span;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, RaftMetrics};
-use proto::peer::HelloRequest;
+use proto::peer::{HelloReply, HelloRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,24 +65,33 @@ pub(super) async fn keep_in_step(node: Arc<Node>) {
 
 /// Makes one change. False if there is nothing that could be done now.
 async fn one_step(node: &Node) -> Result<bool, Refusal> {
-    let state = node.view.state();
-    if state.cluster_id.is_empty() {
+    if node.view.state().cluster_id.is_empty() {
         return found(node).await;
     }
     let _changing = node.membership.lock().await;
     let metrics = node.metrics();
+    let state = node.view.state();
     for step in steps(&state, &metrics) {
         let done = match step {
             Step::Finish => change(node, &metrics, ChangeMembers::AddVoterIds(BTreeSet::new()))
                 .await
                 .map(|()| true)?,
-            Step::Remove { node: gone } => remove_from_group(node, gone).await.map(|()| true)?,
-            Step::Promote { node: ready } => {
-                tracing::info!(node = %ready, name = state.name_of(ready), "making node a Raft voter");
-                change(node, &metrics, ChangeMembers::AddVoterIds([ready.0].into()))
-                    .await
-                    .map(|()| true)?
+            Step::Remove { node: gone } => {
+                let is_voter = metrics
+                    .membership_config
+                    .membership()
+                    .voter_ids()
+                    .any(|id| id == gone.0);
+                let members = match is_voter {
+                    true => ChangeMembers::RemoveVoters([gone.0].into()),
+                    false => ChangeMembers::RemoveNodes([gone.0].into()),
+                };
+                change(node, &metrics, members).await.map(|()| true)?
             }
+            Step::Promote { node: ready } => match state.members.get(&ready) {
+                Some(member) => promote(node, ready, member).await?,
+                None => false,
+            },
             Step::Admit { node: new } => match state.members.get(&new) {
                 Some(member) if agent_is_there(node, new, member).await => {
                     tracing::info!(node = %new, name = member.name, "adding node to the Raft group");
@@ -144,15 +153,24 @@ fn caught_up(metrics: &RaftMetrics<RaftTypes>, node: NodeId) -> bool {
     has.is_some_and(|has| has.index + CAUGHT_UP >= metrics.last_log_index.unwrap_or_default())
 }
 
-async fn agent_is_there(node: &Node, new: NodeId, member: &Member) -> bool {
+/// The reply of the agent at `member`'s address, if that agent belongs to this cluster.
+pub(super) async fn hello(node: &Node, member: &Member) -> Option<HelloReply> {
     let hello = HelloRequest {
         cluster_name: node.cluster_name.clone(),
         from: node.identity.name.clone(),
     };
-    match node.channels.hello(&member.peer, hello, HELLO_DEADLINE).await {
-        Ok(reply) => reply.cluster_id == node.identity.cluster_id && reply.node_id == new.0,
-        Err(_) => false,
-    }
+    let reply = node
+        .channels
+        .hello(&member.peer, hello, HELLO_DEADLINE)
+        .await
+        .ok();
+    reply.filter(|reply| reply.cluster_id == node.identity.cluster_id)
+}
+
+async fn agent_is_there(node: &Node, id: NodeId, member: &Member) -> bool {
+    hello(node, member)
+        .await
+        .is_some_and(|reply| reply.node_id == id.0)
 }
 
 /// Makes the first entry of the replicated state.
@@ -181,54 +199,49 @@ async fn found(node: &Node) -> Result<bool, Refusal> {
     Ok(true)
 }
 
-/// Takes `gone` out of Raft's group, and hands the leadership over first where it is this node.
-async fn remove_from_group(node: &Node, gone: NodeId) -> Result<(), Refusal> {
-    let metrics = node.metrics();
-    let group = metrics.membership_config.membership();
-    if group.get_node(&gone.0).is_none() {
-        return Ok(());
+/// Makes a learner a voter, if it responds. A silent voter could cost the majority, and even the ability to remove it.
+async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, Refusal> {
+    if !agent_is_there(node, learner, member).await {
+        return Ok(false);
     }
-    let voters: BTreeSet<u64> = group.voter_ids().collect();
-    if !voters.contains(&gone.0) {
-        return change(node, &metrics, ChangeMembers::RemoveNodes([gone.0].into())).await;
+    let last_log_id = node.metrics().last_applied;
+    if !node.view.state().members.contains_key(&learner) {
+        return Ok(false);
     }
-    if voters.len() == 1 {
-        return Err(Refusal::conflict(
-            "last-member",
-            "cannot remove the last voter of the cluster; stop its agent instead",
-        ));
-    }
-    if gone == node.id() {
-        let Some(next) = best_successor(&metrics, gone) else {
-            return Err(Refusal::NotLeader {
-                leader: None,
-                detail: "no other voter can become the Raft leader now".to_owned(),
-            });
-        };
-        tracing::info!(to = %next, "transferring Raft leadership before leaving the group");
-        drop(node.raft().trigger().transfer_leader(next.0).await);
-        return Err(Refusal::NotLeader {
-            leader: Some(next),
-            detail: "Raft leadership transfer is in progress".to_owned(),
-        });
-    }
-    change(node, &metrics, ChangeMembers::RemoveVoters([gone.0].into())).await
+    tracing::info!(node = %learner, name = member.name, "making node a Raft voter");
+    // An entry that is not applied yet could delete the member.
+    let nothing_pending = Precondition::LastLogId { last_log_id };
+    change_if(
+        node,
+        nothing_pending,
+        ChangeMembers::AddVoterIds([learner.0].into()),
+    )
+    .await?;
+    Ok(true)
 }
 
 /// The voter beside `me` that has the most of the log.
 pub(super) fn best_successor(metrics: &RaftMetrics<RaftTypes>, me: NodeId) -> Option<NodeId> {
+    best_successor_among(metrics, |id| id != me)
+}
+
+/// The eligible voter that has the most of the log.
+pub(super) fn best_successor_among(
+    metrics: &RaftMetrics<RaftTypes>,
+    is_eligible: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
     let voters: BTreeSet<u64> = metrics.membership_config.membership().voter_ids().collect();
     let replication = metrics.replication.as_ref()?;
     replication
         .iter()
-        .filter(|(id, _)| voters.contains(id) && **id != me.0)
+        .filter(|(id, _)| voters.contains(id) && is_eligible(NodeId(**id)))
         .filter_map(|(id, has)| has.as_ref().map(|has| (has.index, *id)))
         .max()
         .map(|(_, id)| NodeId(id))
 }
 
 /// One change of the membership, refused if another one came in between.
-async fn change(
+pub(super) async fn change(
     node: &Node,
     seen: &RaftMetrics<RaftTypes>,
     members: ChangeMembers<u64, RaftNode>,
@@ -237,8 +250,17 @@ async fn change(
     let unchanged = Precondition::LastMembershipLogId {
         last_membership_log_id,
     };
+    change_if(node, unchanged, members).await
+}
+
+/// A voter that the change removes stays a learner.
+async fn change_if(
+    node: &Node,
+    condition: Precondition<RaftTypes>,
+    members: ChangeMembers<u64, RaftNode>,
+) -> Result<(), Refusal> {
     let raft = node.raft();
-    let change = raft.change_membership_if(members, false, [unchanged]);
+    let change = raft.change_membership_if(members, true, [condition]);
     match tokio::time::timeout(CHANGE_DEADLINE, change).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(refusal(error)),
@@ -275,46 +297,4 @@ pub(super) async fn add_here(
             "request ID was already used for a different request",
         )),
     }
-}
-
-/// Takes a member out of Raft's group, and then has it forgotten, if this node leads.
-pub(super) async fn remove_here(
-    node: &Node,
-    request: RequestId,
-    gone: NodeId,
-    deadline: Duration,
-) -> Result<(), Refusal> {
-    let command = Command::RemoveMember {
-        request,
-        node: gone,
-        at: wall_time(),
-    };
-    leave_group_then(node, gone, command, deadline).await.map(drop)
-}
-
-/// Takes `gone` out of Raft's group and then proposes `command`, which forgets it; does neither if the state would
-/// refuse the command.
-pub(super) async fn leave_group_then(
-    node: &Node,
-    gone: NodeId,
-    command: Command,
-    deadline: Duration,
-) -> Result<Applied, Refusal> {
-    let _changing = tokio::time::timeout(deadline, node.membership.lock())
-        .await
-        .map_err(|_| Refusal::NotLeader {
-            leader: Some(node.id()),
-            detail: "another membership change is in progress".to_owned(),
-        })?;
-    if !node.leads() {
-        let leader = node.raft_leader().filter(|leader| *leader != node.id());
-        return Err(Refusal::NotLeader {
-            leader,
-            detail: "this node is not the Raft leader".to_owned(),
-        });
-    }
-    let mut rehearsal = (*node.view.state()).clone();
-    rehearsal.apply(&command).map_err(Refusal::Rejected)?;
-    remove_from_group(node, gone).await?;
-    node.propose_here(command, deadline).await
 }

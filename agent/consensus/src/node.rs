@@ -7,7 +7,7 @@ use super::state_machine::StateView;
 use super::store::DiskHealth;
 use super::too_old::TooOld;
 use super::types::{Proposal, Raft, RaftTypes};
-use agent_core::cluster::{Applied, Command, OtherSite, Rejected, Settings};
+use agent_core::cluster::{Applied, Command, Membership, OtherSite, Rejected, Settings};
 use agent_core::ids::NodeId;
 use agent_core::units::Span;
 use openraft::async_runtime::WatchReceiver;
@@ -16,7 +16,7 @@ use openraft::{Instant, RaftMetrics, ServerState};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 /// Raft on this node, and what belongs to it.
 pub(super) struct Node {
@@ -36,6 +36,8 @@ pub(super) struct Node {
     pub disk: Arc<DiskHealth>,
     /// Held by whoever changes the membership.
     pub membership: Mutex<()>,
+    /// Whether this node is still a member.
+    pub own_membership: watch::Sender<Membership>,
     /// What its leader has sent and this agent does not understand.
     pub too_old: OnceLock<TooOld>,
     /// The agent has asked Raft to stop, so its exit is not an error.

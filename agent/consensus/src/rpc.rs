@@ -5,6 +5,7 @@ use super::clone_check;
 use super::identity::{FORMAT, Identity, IdentityError};
 use super::membership;
 use super::node::{Node, Refusal};
+use super::removal;
 use super::startup::Room;
 use super::types::{RaftTypes, Vote};
 use super::wire::{self, WireError};
@@ -61,6 +62,7 @@ impl RaftRpc {
         }
         let identity = room.card.get();
         let node = room.node();
+        let state = node.as_ref().map(|node| node.view.state()).unwrap_or_default();
         peer::HelloReply {
             cluster_name: room.config.cluster_name.clone(),
             cluster_id: identity
@@ -79,6 +81,8 @@ impl RaftRpc {
                     witness: member.witness,
                 })
                 .collect(),
+            member_ids: state.members.keys().map(|id| id.0).collect(),
+            next_node_id: state.next_node,
             start_id: room.config.start_id,
             member: wire::to_json(&room.config.member),
             raft_running: node.is_some(),
@@ -482,10 +486,8 @@ pub(super) async fn perform_here(
         Change::AddMember { request, member } => membership::add_here(node, request, member, deadline)
             .await
             .map(|number| Applied::Member { node: number }),
-        Change::RemoveMember { request, node: gone } => {
-            membership::remove_here(node, request, gone, deadline)
-                .await
-                .map(|()| Applied::Done)
-        }
+        Change::RemoveMember { request, node: gone } => removal::remove_here(node, request, gone, deadline)
+            .await
+            .map(|()| Applied::Done),
     }
 }

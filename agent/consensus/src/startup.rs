@@ -11,6 +11,7 @@ use super::membership;
 use super::network::Network;
 use super::node::Node;
 use super::raft_timing::{self, Launcher};
+use super::removal;
 use super::rpc::RaftRpc;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{Directory, LogStore, OpenError, SNAPSHOT_FILE, StateDir};
@@ -18,6 +19,7 @@ use super::supervisor::{self, RaftHealth};
 use super::too_old;
 use super::types::RaftNode;
 use super::wire::WireError;
+use agent_core::cluster::Membership;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -212,6 +214,7 @@ impl ConsensusRoom {
             channels,
             disk,
             membership: Mutex::new(()),
+            own_membership: watch::channel(Membership::Unchecked).0,
             too_old: OnceLock::new(),
             shutting_down: AtomicBool::new(false),
             last_append: watch::Sender::new(None),
@@ -223,6 +226,8 @@ impl ConsensusRoom {
         }
         let (health, watch) = watch::channel(RaftHealth::Running);
         tokio::spawn(membership::keep_in_step(Arc::clone(&node)));
+        let state_dir = self.room.config.state_dir.clone();
+        tokio::spawn(removal::watch_own_membership(Arc::clone(&node), state_dir));
         tokio::spawn(supervisor::supervise(Arc::clone(&node), timing, health));
         Ok(ConsensusHandle::new(self.room, node, jobs, watch))
     }

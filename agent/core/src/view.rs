@@ -3,7 +3,7 @@
 
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::not_streaming::NotStreaming;
-use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory};
+use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};
 use crate::shared::Shared;
 use crate::time::MonoTime;
 use crate::vitals::Vitals;
@@ -65,6 +65,9 @@ pub struct PgObservation {
     /// Whether it shows a certificate of the cluster's own authority; `None` while it does not answer, and of agents that do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certified: Option<bool>,
+    /// Only at a bootstrap with several data directories.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal_scan: Option<WalScan>,
 }
 
 /// Logical slots that a standby has no copies of.

@@ -1,7 +1,7 @@
 //! What the crates need from each other, as traits, so that none of them depends on another.
 
 use agent_core::cluster::{
-    Applied, ClusterState, Command, Member, OtherSite, Rejected, RestoreTarget, ServerSettings,
+    Applied, ClusterState, Command, Member, Membership, OtherSite, Rejected, RestoreTarget, ServerSettings,
 };
 use agent_core::decide::node::BackupSight;
 use agent_core::handover::RemoteServer;
@@ -54,6 +54,10 @@ pub trait Consensus: Send + Sync + 'static {
     fn watch(&self) -> tokio::sync::watch::Receiver<Arc<ClusterState>>;
     /// This node's number.
     fn node_id(&self) -> NodeId;
+    /// Whether this node is still a member.
+    fn membership(&self) -> Membership {
+        Membership::Member
+    }
     /// The Raft leader as far as this node knows.
     fn raft_leader(&self) -> Option<NodeId>;
     /// How long this node's writes of the Raft log take; `None` before the first.
@@ -72,7 +76,7 @@ pub trait Consensus: Send + Sync + 'static {
     /// Gives a new member its number and takes it into the group, first as a learner, then as a voter. Returns as
     /// soon as the number is given; the Raft leader makes it a voter once its agent is there and has caught up.
     fn add_member(&self, request: RequestId, member: Member) -> BoxFuture<'_, Result<NodeId, ProposeError>>;
-    /// Takes a member out of the group and forgets it.
+    /// Revokes a member's vote, waits until the lease no longer needs it, and deletes the member.
     fn remove_member(&self, request: RequestId, node: NodeId) -> BoxFuture<'_, Result<(), ProposeError>>;
 }
 

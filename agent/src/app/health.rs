@@ -21,6 +21,7 @@ pub(super) fn serve(
         node: Default::default(),
         name: config.node.name.clone(),
         state: Arc::new(ClusterState::default()),
+        membership: Default::default(),
         probe: None,
         last_known: Default::default(),
         lease: None,

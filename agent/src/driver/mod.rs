@@ -8,6 +8,7 @@
 
 mod announce;
 mod at_work;
+mod bootstrap;
 pub mod certificate;
 pub mod coordinator;
 mod copying;

@@ -10,7 +10,7 @@ use crate::neighbours::{Hooks, Moment, Poolers};
 use agent_core::cluster::{Release, SyncRule};
 use agent_core::decide::node::{BackupSight, Conf, Effect, NodeMemory, Rung};
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::pg::Lsn;
+use agent_core::pg::{Lsn, WalScan};
 use agent_core::reason::Reason;
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
@@ -117,6 +117,7 @@ pub(super) enum Errand {
     ArchiveHistory,
     ReplayConflicts,
     RestoreAgentLines,
+    ScanWal,
     Fence,
 }
 
@@ -135,6 +136,7 @@ impl Errand {
             Errand::ArchiveHistory => "archive the timeline history",
             Errand::ReplayConflicts => "terminate the sessions that block replay",
             Errand::RestoreAgentLines => "restore the agent's lines in the configuration files",
+            Errand::ScanWal => "find the end of WAL",
             Errand::Fence => "fence the server",
         }
     }
@@ -188,6 +190,7 @@ pub(super) struct Desk {
     pub errand_failures: BTreeMap<Errand, Failures>,
     /// How often a rewind to this epoch's holder has failed.
     pub rewind_failures: (Epoch, u32),
+    pub wal_scan: Option<(super::bootstrap::ScanKey, WalScan)>,
     pub receipt: Option<FenceReceipt>,
     pub trouble: Option<String>,
     pub explain: Vec<Reason>,
@@ -283,6 +286,7 @@ impl Node {
                 errands: BTreeSet::new(),
                 errand_failures: BTreeMap::new(),
                 rewind_failures: (Epoch(0), 0),
+                wal_scan: None,
                 receipt: None,
                 trouble: None,
                 explain: Vec::new(),

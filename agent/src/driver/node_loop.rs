@@ -6,7 +6,7 @@ use super::node::{Errand, Node, ServerSide};
 use super::perform::{errand, restore_agent_lines};
 use super::retry_log::warn_if;
 use crate::neighbours::Moment;
-use agent_core::cluster::ClusterState;
+use agent_core::cluster::{ClusterState, Membership};
 use agent_core::decide::node::{
     Conf, LOOK_FOR_A_BACKUP, NodeAction, NodeView, Presence, decide, decide_at_work,
 };
@@ -137,7 +137,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
 
 /// Looks at the server and lets everybody know. A server that does not run while something is `at_work` on it is being
 /// started, or taken away: there is nothing to see, and what was seen last grows old.
-async fn look(node: &Node, server: &ServerSide, now: MonoTime, at_work: bool) -> PgObservation {
+async fn look(node: &Arc<Node>, server: &ServerSide, now: MonoTime, at_work: bool) -> PgObservation {
     if at_work
         && server.instance.postmaster().borrow().is_none()
         && let Some((_, last)) = node.observed.borrow().as_ref()
@@ -150,6 +150,7 @@ async fn look(node: &Node, server: &ServerSide, now: MonoTime, at_work: bool) ->
         false => server.instance.observe().await,
     };
     pg.vitals = server.vitals.borrow().clone();
+    pg.wal_scan = super::bootstrap::wal_scan(node, server, &state, &pg);
     let desk = node.desk();
     if let Some(job) = &desk.job {
         pg.server = Server::Busy { job: job.clone() };
@@ -361,6 +362,7 @@ fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     let reports = node.reports.view();
     let mut desk = node.desk();
     desk.keep_mark_only_for(state.sync_rule());
+    desk.memory.removed = node.consensus.membership() == Membership::Removed;
     desk.memory.recovery.track(pg, now);
     if desk.memory.rewound && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
         drop(desk);

@@ -36,6 +36,7 @@ pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSna
     HealthSnapshot {
         node: node.id(),
         name: name.to_owned(),
+        membership: node.consensus.membership(),
         probe: node.observed.borrow().as_ref().map(|(at, pg)| Probe {
             at: *at,
             pg: pg.clone(),

@@ -258,6 +258,10 @@ impl Lease {
         for ((node, name), found) in names.zip(found) {
             sides.peers.found(node, name, found);
         }
+        if state.voters.unsettled() && sides.voters.version != state.voters.version {
+            // The old voters are needed until the next renewal.
+            sides.next_renewal = clock::read();
+        }
         sides.voters = state.voters.clone();
         // Older voters take a probe for a sign of new commits. STONITH would power off a node that gives no receipt.
         sides.may_suspend = state.level >= 3 && state.settings.stonith == StonithMode::None;

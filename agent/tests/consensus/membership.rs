@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use agent_consensus::{ConsensusHandle, InitialMember};
-use agent_core::cluster::{Member, Rejected};
+use agent_core::cluster::{Member, Membership, Rejected};
 use agent_core::ids::{NodeId, RequestId};
 use agent_ports::{Consensus, ProposeError};
 use std::collections::BTreeSet;
@@ -240,7 +240,47 @@ async fn a_removed_node_that_comes_back_disturbs_nobody() {
     assert!(!handle.leads());
     assert_eq!(cluster.leader().await.node_id(), term_of_peace);
     propose_note(&cluster.handles[0], "undisturbed").await;
+    let knows = |handle: &ConsensusHandle| (handle.membership() == Membership::Removed).then_some(());
+    eventually("the node knows of its removal", || knows(&handle)).await;
+    let marker = cluster.homes[at].state_dir().join("removed");
+    eventually("the removal is on disk", || marker.exists().then_some(())).await;
     zombie.kill().await;
+    for agent in cluster.agents.drain(..) {
+        agent.kill().await;
+    }
+    let alone = cluster.homes[at].start(&cluster.members);
+    let handle = alone.handle().await;
+    eventually("the node remembers its removal", || knows(&handle)).await;
+    alone.kill().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_node_down_the_leader_leaves_but_the_majority_stays() {
+    let mut cluster = cluster(4).await;
+    let leading = cluster.leader().await.node_id();
+    // Among equally current voters, the highest ID would get the leadership.
+    let down = if leading == NodeId(4) { 2 } else { 3 };
+    cluster.agents.remove(down).kill().await;
+    let down = cluster.handles.remove(down).node_id();
+    let rest: Vec<_> = cluster
+        .handles
+        .iter()
+        .filter(|it| it.node_id() != leading)
+        .collect();
+    rest[0]
+        .remove_member(request("leader"), leading)
+        .await
+        .expect("removed");
+    let refused = rest[0].remove_member(request("third"), rest[1].node_id()).await;
+    assert!(
+        matches!(&refused, Err(ProposeError::Rejected(Rejected::Conflict { id, .. })) if id == "majority-needed"),
+        "{refused:?}"
+    );
+    rest[0]
+        .remove_member(request("down"), down)
+        .await
+        .expect("removed");
+    voters_become(rest[0], &[rest[0].node_id().0, rest[1].node_id().0]).await;
     cluster.end().await;
 }
 

@@ -8,6 +8,10 @@ use crate::session::{Client, Intent, Session};
 use crate::wall_time::{Ends, span};
 use clap::{Subcommand, ValueEnum};
 use proto::control::{AddMemberRequest, MaintenanceRequest, Member, RemoveMemberRequest, TagMemberRequest};
+use std::time::Duration;
+
+/// Longer than an agent takes to complete or abandon a removal.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Add, remove, list and tag members, or set maintenance mode
 #[derive(Debug, clap::Args)]
@@ -131,7 +135,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 name: name.clone(),
             };
             let ask = async |mut client: Client| client.remove_member(request.clone()).await;
-            let change = frame.session.call(Intent::Write, ask).await?;
+            let session = frame.session.clone().at_least(REMOVAL_TIMEOUT);
+            let change = session.call(Intent::Write, ask).await?;
             let done = format!(
                 "node \"{name}\" removed; stop its agent, and empty its state directory before adding it again"
             );

@@ -240,6 +240,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
             lowered: Vec::new(),
             outside_slots: None,
             certified: None,
+            wal_scan: None,
         }),
         voter: VoterReport::default(),
         holder: None,

@@ -28,6 +28,7 @@ mod present;
 mod procedure;
 mod purpose;
 mod quorum;
+mod removal;
 mod restarts;
 mod restore;
 mod risk;
@@ -62,6 +63,7 @@ pub use pooler_pause::{POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 pub use procedure::*;
 pub use purpose::{KNOWN_TAGS, KnownTag, normalize_tag};
 pub use quorum::{Pledged, Quorum, Replica};
+pub use removal::{Membership, RemovalStep};
 pub use restarts::{RestartAct, RestartOrder, RestartOutcome};
 pub use restore::{
     InPlaceRestore, PastRestore, RestoreAct, RestorePhase, RestorePoint, RestoreReached, RestoreTarget,

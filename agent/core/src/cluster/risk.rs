@@ -185,6 +185,7 @@ mod tests {
                 lowered: Vec::new(),
                 outside_slots: None,
                 certified: None,
+                wal_scan: None,
             }),
             voter: VoterReport::default(),
             holder: None,

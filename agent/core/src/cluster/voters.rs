@@ -55,6 +55,16 @@ impl LeaseVoters {
                 .all(|set| set.intersection(nodes).count() * 2 > set.len())
     }
 
+    /// Whether `node` is a voter of the current membership.
+    #[must_use]
+    pub fn votes(&self, node: NodeId) -> bool {
+        self.sets
+            .iter()
+            .rev()
+            .take(self.current)
+            .any(|set| set.contains(&node))
+    }
+
     /// Every node that is a voter in some set.
     #[must_use]
     pub fn all(&self) -> BTreeSet<NodeId> {

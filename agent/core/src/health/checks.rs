@@ -2,7 +2,7 @@
 
 use super::last_known::Streaming;
 use super::{Endpoint, HealthSnapshot, Instants, Query};
-use crate::cluster::MemberKind;
+use crate::cluster::{MemberKind, Membership};
 use crate::pg::Lsn;
 use crate::reason::Reason;
 use crate::units::{Size, Span};
@@ -29,6 +29,9 @@ pub(super) fn first_shut(
     now: Instants,
 ) -> Option<Reason> {
     let facts = Facts { snapshot, now };
+    if let Err(reason) = facts.member(endpoint) {
+        return Some(reason);
+    }
     let met = match endpoint {
         // There is one primary, whatever tags it has: as with Patroni, they choose among standbys.
         Endpoint::Primary => facts.primary(),
@@ -118,6 +121,30 @@ impl<'a> Facts<'a> {
     pub(super) fn is_witness(&self) -> bool {
         let member = self.snapshot.state.members.get(&self.snapshot.node);
         member.is_some_and(|member| member.kind == MemberKind::Witness)
+    }
+
+    /// A removed node fails every check that routes clients. So does a standby whose agent has not checked yet.
+    fn member(&self, endpoint: Endpoint) -> Check {
+        const ID: &str = "node-is-a-member";
+        let HealthSnapshot {
+            state,
+            node,
+            membership,
+            ..
+        } = self.snapshot;
+        match membership {
+            _ if endpoint == Endpoint::Liveness => Ok(()),
+            Membership::Member if !state.was_removed(*node) => Ok(()),
+            // A valid lease needs no further evidence, and `/health` describes only the server.
+            Membership::Unchecked if endpoint == Endpoint::Health || self.leader().is_ok() => Ok(()),
+            Membership::Unchecked => Err(shut(
+                ID,
+                "the agent has not yet checked that this node is still a member",
+            )),
+            Membership::Member | Membership::Removed => {
+                Err(shut(ID, "this node was removed from the cluster"))
+            }
+        }
     }
 
     /// Where no client is let in, none is to be sent.

@@ -27,7 +27,7 @@ pub use last_known::LastKnown;
 pub use query::{BadParameter, Query};
 pub use safety::{Loss, Safety, assess};
 
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, Membership};
 use crate::ids::{Epoch, NodeId};
 use crate::time::{ClockReading, MonoTime, WallTime};
 use crate::view::{ClusterView, PgObservation};
@@ -72,6 +72,8 @@ pub struct HealthSnapshot {
     pub name: String,
     /// The newest replicated state that this node has applied.
     pub state: Arc<ClusterState>,
+    /// A node that was down during its removal does not find it in `state`.
+    pub membership: Membership,
     /// The newest look at this node's own PostgreSQL; `None` on a witness, and before the first look.
     pub probe: Option<Probe>,
     /// Facts from the probes before that one.

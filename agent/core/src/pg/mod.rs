@@ -8,6 +8,7 @@ mod position;
 pub mod relation_file;
 mod server_log;
 mod timeline;
+mod wal_end;
 
 /// The supported major versions.
 pub const SUPPORTED_VERSIONS: std::ops::RangeInclusive<u32> = 13..=18;
@@ -18,6 +19,7 @@ pub use managed_settings::overrides_setting;
 pub use position::Position;
 pub use server_log::telling_lines;
 pub use timeline::{TimelineHistory, TimelineId, TimelineSwitch};
+pub use wal_end::{WalEnd, WalScan};
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -312,7 +312,12 @@ impl World {
         }
         let place = it.server.place().expect("a primary has data");
         let mut waited_for = Vec::new();
-        for node in (0..self.nodes.len()).filter(|node| *node != primary) {
+        for node in state
+            .members
+            .keys()
+            .map(|node| index(*node))
+            .filter(|node| *node != primary)
+        {
             if self.nodes[node].disk.pledge > state.epoch {
                 return self.with_reasons("a pledge to an epoch that was not granted");
             }

@@ -153,6 +153,8 @@ pub enum Event {
     Trouble(Trouble),
     Converged,
     Scenario,
+    /// Returns from `run_events`, so that a test can act.
+    Yield,
 }
 
 /// What happens next: earliest first, and of one instant in the order in which they were made.

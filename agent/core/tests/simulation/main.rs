@@ -22,6 +22,7 @@ mod healing;
 mod jobs;
 mod lease;
 mod losses;
+mod membership;
 mod moves;
 mod mutants;
 mod network;

@@ -4,6 +4,7 @@
 use crate::clock::{MS, Time};
 use crate::event::Msg;
 use crate::mutants::Mutant;
+use crate::raft::id;
 use crate::world::World;
 
 /// The longest that a look-up takes.
@@ -39,6 +40,10 @@ impl World {
             msg,
             Msg::Renewed { .. } | Msg::Bound { .. } | Msg::Released { .. } | Msg::Proposed { .. }
         );
+        // An agent has addresses only for members.
+        if !answer && self.state(from).was_removed(id(to)) {
+            return false;
+        }
         let renewal = matches!(msg, Msg::Renew { .. });
         if renewal && self.mutant == Some(Mutant::AddressesLookedUpOnce) {
             return self.net.moved_at(to) <= self.nodes[from].agent_since;

@@ -94,6 +94,7 @@ impl World {
             lowered: Vec::new(),
             outside_slots: None,
             certified: None,
+            wal_scan: None,
         }
     }
 

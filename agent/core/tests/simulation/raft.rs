@@ -77,7 +77,7 @@ pub enum RaftEvent {
 }
 
 impl World {
-    fn reaches_majority(&self, leader: usize) -> bool {
+    pub fn reaches_majority(&self, leader: usize) -> bool {
         let well = |node: usize| self.nodes[node].agent.is_some() && !self.nodes[node].frozen;
         well(leader)
             && self.raft.membership.iter().all(|set| {

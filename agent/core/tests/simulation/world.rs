@@ -190,7 +190,7 @@ impl World {
                 let why = self.why_not_whole();
                 self.violation(&format!("the cluster did not recover in time: {why}"));
             }
-            if self.done || self.checks.violation.is_some() {
+            if self.done || self.checks.violation.is_some() || matches!(event, Event::Yield) {
                 break;
             }
             self.events += 1;
@@ -199,7 +199,7 @@ impl World {
         }
     }
 
-    fn founding(&self) -> Command {
+    pub fn founding(&self) -> Command {
         let members = (0..self.nodes.len())
             .map(|node| {
                 let data = self.nodes[node].kind == MemberKind::Data;
@@ -331,6 +331,7 @@ impl World {
             Event::Trouble(trouble) => self.on_trouble(trouble),
             Event::Converged => self.look_whether_whole(),
             Event::Scenario => self.poll_scenario(),
+            Event::Yield => {}
         }
     }
 

@@ -158,6 +158,7 @@ pub fn observed(server: Server, control: ControlState, timeline: u32) -> PgObser
         lowered: Vec::new(),
         outside_slots: None,
         certified: None,
+        wal_scan: None,
     }
 }
 

@@ -5,6 +5,7 @@
 mod adoption;
 mod ailing;
 mod apply;
+mod bootstrap;
 mod candidates;
 mod combinations;
 mod coordinator;
@@ -22,6 +23,7 @@ mod procedure_errors;
 mod procedures;
 mod purpose;
 mod recovery;
+mod removal;
 mod restarts;
 mod restore;
 mod restoring_node;

@@ -225,6 +225,7 @@ impl Instance {
             outside_slots: self.outside_slots(),
             lowered,
             certified,
+            wal_scan: None,
         }
     }
 

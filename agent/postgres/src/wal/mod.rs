@@ -7,3 +7,4 @@ pub(crate) mod wal_backlog;
 pub(crate) mod wal_cleanup;
 pub(crate) mod wal_files;
 pub(crate) mod wal_place;
+mod wal_scan;

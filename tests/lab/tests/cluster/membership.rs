@@ -1,7 +1,7 @@
 //! Nodes come and go for good.
 
 use crate::orders::{events, member, refused};
-use crate::scene::{RECOVERY, Scene};
+use crate::scene::{self, RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
 use nix::sys::signal::Signal;
@@ -200,4 +200,147 @@ async fn the_last_node_founds_a_cluster_of_its_own_with_its_data_and_takes_other
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
     scene.end().await?;
     Ok(())
+}
+
+/// Follows the manual.
+async fn remove(cluster: &Cluster, name: &str) -> Result<()> {
+    cluster.pgctl_ok(&["member", "maintenance", name, "on"]).await?;
+    wait_until("the node can be removed", RECOVERY, || async {
+        cluster.pgctl_ok(&["member", "remove", name, "--yes"]).await
+    })
+    .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut scene = Scene::start(&lab, "shrink", |cluster| cluster.data_nodes(4)).await?;
+    let [down, third, second] = &scene.others.clone()[..] else {
+        anyhow::bail!("expected three standbys");
+    };
+    scene.cluster.node_mut(down).power_off()?;
+    let mut down = scene.cluster.take_out(down);
+
+    // The old voters have no majority without the leaving node.
+    remove(&scene.cluster, third).await?;
+    ensure!(
+        !scene.cluster.node(third).says("/replica").await,
+        "{third} still takes readers"
+    );
+    drop(scene.cluster.take_out(third));
+    scene
+        .cluster
+        .pgctl_ok(&["member", "maintenance", second, "on"])
+        .await?;
+    wait_until("the removal is refused", RECOVERY, || async {
+        scene::refused(
+            &scene.cluster,
+            &["member", "remove", second, "--yes"],
+            "majority-needed",
+        )
+        .await
+    })
+    .await?;
+    remove(&scene.cluster, down.name()).await?;
+    remove(&scene.cluster, second).await?;
+    drop(scene.cluster.take_out(second));
+
+    down.start().await?;
+    wait_until("the returning node knows of its removal", RECOVERY, || async {
+        ensure!(!down.says("/replica").await, "it takes readers");
+        let response = format!("{:?}", down.http("/replica").await?);
+        ensure!(response.contains("was removed"), "{response}");
+        ensure!(down.postmaster_pid().is_none(), "its server is running");
+        Ok(())
+    })
+    .await?;
+
+    // A new epoch needs releases from every voter set that is still recorded.
+    let last = scene.first.clone();
+    scene.cluster.node_mut(&last).power_off()?;
+    let restarted = Mono::now();
+    scene.cluster.node_mut(&last).start().await?;
+    scene.writable_after(restarted).await?;
+    scene.end().await?;
+    Ok(())
+}
+
+/// Powers off every node, and starts the agents without their state.
+async fn bootstrap_again(cluster: &mut Cluster) -> Result<()> {
+    for name in cluster.names() {
+        let node = cluster.node_mut(&name);
+        if node.host().is_on() {
+            node.power_off()?;
+        }
+        std::fs::remove_dir_all(&node.config.node.state_dir)?;
+    }
+    cluster.start().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_chooses_the_data_directory_with_the_most_wal() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "again").timing("default").build()?;
+    scene::with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    for name in ["n2", "n1", "n3"] {
+        cluster.node(name).sql("CHECKPOINT").await?;
+    }
+    cluster.node_mut("n1").power_off()?;
+    let more = "INSERT INTO goods SELECT generate_series(1001, 1100)";
+    cluster.node("n2").sql(more).await?;
+    // Only n3 has the last rows, in WAL after its last restartpoint.
+    cluster.node_mut("n2").power_off()?;
+    std::fs::remove_dir_all(cluster.node("n2").data_dir()?)?;
+    bootstrap_again(&mut cluster).await?;
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    for node in cluster.data_nodes() {
+        scene::until_value(node.pg_address()?, "SELECT sum(id) FROM goods", "605550").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_refuses_diverged_data_directories_until_one_is_moved_away() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "forked").timing("default").build()?;
+    let (old, _) = scene::with_goods(&mut cluster).await?;
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    // The old primary gets a row that no standby receives.
+    let standbys: Vec<String> = cluster.names().into_iter().filter(|name| *name != old).collect();
+    let senders = "SELECT pid FROM pg_stat_replication";
+    for row in cluster.node(&old).sql(senders).await? {
+        let pid = row[0].as_deref().context("a process ID")?;
+        let stop = format!("COPY (SELECT 1 WHERE false) TO PROGRAM 'kill -STOP {pid}'");
+        cluster.node(&old).sql(&stop).await?;
+    }
+    let local = "SET synchronous_commit = local; INSERT INTO goods VALUES (5000)";
+    cluster.node(&old).sql(local).await?;
+    cluster.node_mut(&old).power_off()?;
+    let new = cluster.wait_in_sync(1, RECOVERY).await?;
+    ensure!(standbys.contains(&new), "{new} is the primary");
+    cluster.node(&new).sql("INSERT INTO goods VALUES (1001)").await?;
+
+    bootstrap_again(&mut cluster).await?;
+    wait_until("the divergence is reported", RECOVERY, || async {
+        let output = String::from_utf8(cluster.pgctl(&["explain"]).await?.stdout)?;
+        ensure!(output.contains("one-timeline-history"), "{output}");
+        Ok(())
+    })
+    .await?;
+    ensure!(
+        cluster.data_nodes().all(|node| node.postmaster_pid().is_none()),
+        "a server was started"
+    );
+    let data = cluster.node(&old).data_dir()?;
+    std::fs::rename(data, data.with_extension("kept"))?;
+    cluster.wait_all_in_sync(RECOVERY).await?;
+    scene::until_value(
+        cluster.node(&old).pg_address()?,
+        "SELECT sum(id) FROM goods",
+        "501501",
+    )
+    .await
 }

@@ -1,10 +1,10 @@
 //! The first epoch.
 
-use super::{ClusterAction, CoordinatorView, candidate};
+use super::{ClusterAction, CoordinatorView, candidate, existing_data};
 use crate::cluster::{Cause, Command, EpochChange, Release, UPGRADE_LEVEL, gate};
 use crate::decide::Decision;
 use crate::ids::NodeId;
-use crate::pg::{ControlState, SystemId};
+use crate::pg::SystemId;
 use crate::reason::Reason;
 use crate::view::{PgObservation, Server};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +38,22 @@ fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
             ),
         );
     }
+    for &node in data_nodes.iter().filter(|_| !awaited) {
+        let why = match seen(node).filter(|pg| pg.control.is_none()).map(|pg| &pg.server) {
+            None | Some(Server::NoData) => continue,
+            Some(Server::Unusable { why } | Server::Unresponsive { why }) => why.as_str(),
+            Some(_) => "its control file could not be read",
+        };
+        let reason = Reason::shut(
+            "data-nodes-reported",
+            format!(
+                "could not inspect the data directory of node \"{}\": {why}",
+                view.name(node)
+            ),
+            "The directory may have the most recent data. Fix the problem, or move the directory away.",
+        );
+        return Decision::wait("wait-for-data-nodes", reason);
+    }
     let with_data: BTreeMap<NodeId, SystemId> = data_nodes
         .iter()
         .filter_map(|node| Some((*node, seen(*node)?.system_id()?)))
@@ -60,21 +76,11 @@ fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
             ),
         );
     }
-    // Of several copies of one database the primary's is taken: the furthest checkpoint not made in recovery.
-    let best = with_data.keys().copied().max_by_key(|node| {
-        let control = seen(*node).and_then(|pg| pg.control);
-        let in_recovery = control.is_some_and(|c| {
-            matches!(
-                c.state,
-                ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery
-            )
-        });
-        (
-            !in_recovery,
-            control.map(|c| (c.timeline, c.checkpoint)),
-            std::cmp::Reverse(*node),
-        )
-    });
+    let directories = with_data.keys().filter_map(|node| Some((*node, seen(*node)?)));
+    let best = match existing_data::most_advanced(view, &directories.collect::<Vec<_>>()) {
+        Ok(best) => best,
+        Err(reason) => return Decision::wait("compare-data-directories", reason),
+    };
     if awaited && best.is_none() {
         let reason = Reason::shut(
             "data-is-brought",
@@ -127,6 +133,11 @@ pub(super) fn grant(view: &CoordinatorView<'_>, creator: NodeId) -> Decision<Clu
             ),
         );
     };
+    if let Some(reached) = created.position()
+        && let Err(reason) = existing_data::check_recovered(view, creator, reached)
+    {
+        return Decision::wait("compare-data-directories", reason);
+    }
     let release = Release {
         data: created.data,
         ..Release::at(created.position())

@@ -4,6 +4,7 @@
 mod candidate;
 mod creation;
 mod duties;
+mod existing_data;
 mod failover;
 mod heard;
 mod level;

@@ -15,6 +15,7 @@ mod presence;
 mod primary;
 mod recovery;
 mod reinit;
+mod removed;
 mod replay;
 mod restarts;
 mod restoring;
@@ -162,6 +163,9 @@ pub struct NodeMemory {
     /// The agent stopped the server and has not started it since.
     #[serde(default)]
     pub stopped_by_agent: bool,
+    /// Another agent has reported that this node was removed from the cluster.
+    #[serde(default)]
+    pub removed: bool,
     /// The last error of each effect that is failing.
     #[serde(default)]
     pub failing_effects: BTreeMap<Effect, String>,
@@ -325,6 +329,9 @@ const RETRY_COPY_MAX: Duration = Duration::from_secs(30);
 /// Decides. See the module's text for the order.
 #[must_use]
 pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
+    if let Some(decision) = removed::decide(view) {
+        return decision;
+    }
     let stray = strays(view);
     let mut decision = match (&view.pg.server, stray) {
         // What is not known here may have granted it. Once it is started as a standby nothing tells of it any more.

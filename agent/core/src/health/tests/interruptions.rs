@@ -109,3 +109,30 @@ fn neither_a_stopped_standby_nor_a_slow_primary_passes_as_a_replica() {
     status("/replica", &node, 503);
     status("/replica", &next(&serving(), unresponsive(), NOW), 503);
 }
+
+#[test]
+fn a_removed_node_passes_no_check_that_routes_clients() {
+    use crate::cluster::Membership;
+    let told = |membership| HealthSnapshot {
+        membership,
+        ..following()
+    };
+    let mut applied = following();
+    let state = std::sync::Arc::make_mut(&mut applied.state);
+    state.members.remove(&N2);
+    state.next_node = 9;
+    for path in ["/replica", "/read-only", "/sync", "/read-only-sync", "/readiness"] {
+        status(path, &told(Membership::Member), 200);
+        status(path, &told(Membership::Unchecked), 503);
+        status(path, &told(Membership::Removed), 503);
+        status(path, &applied, 503);
+    }
+    status("/health", &applied, 503);
+    status("/async", &applied, 503);
+    status("/liveness", &applied, 200);
+    let restarted = HealthSnapshot {
+        membership: Membership::Unchecked,
+        ..serving()
+    };
+    status("/primary", &restarted, 200);
+}

@@ -86,6 +86,7 @@ pub(super) fn observed(server: Server) -> Arc<PgObservation> {
         lowered: Vec::new(),
         outside_slots: None,
         certified: None,
+        wal_scan: None,
     })
 }
 
@@ -178,6 +179,7 @@ pub(super) fn view() -> ClusterView {
 
 pub(super) fn snapshot(node: NodeId, server: Server) -> HealthSnapshot {
     HealthSnapshot {
+        membership: Default::default(),
         patroni_compatible: false,
         taken: Default::default(),
         server_started: None,

@@ -1,0 +1,198 @@
+//! Removes a member, on the Raft leader; and finds out whether this node was removed.
+
+use super::membership::{best_successor_among, change, hello};
+use super::node::{Node, Refusal, wall_time};
+use agent_core::cluster::{Applied, ClusterState, Command, Membership, RemovalStep};
+use agent_core::ids::{NodeId, RequestId};
+use agent_ports::durable;
+use futures::future::join_all;
+use openraft::ChangeMembers;
+use proto::peer::HelloReply;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Exists in the state directory of a node that knows of its removal.
+const REMOVED_FILE: &str = "removed";
+const POLL: Duration = Duration::from_millis(20);
+/// The part of a deadline that is kept for the last log entry and the reply.
+const REPLY_MARGIN: Duration = Duration::from_millis(500);
+/// How long a running node may take to learn of its removal before the request returns anyway.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a node without contact to a Raft leader asks whether it is still a member.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// Removes a member, if this node leads.
+pub(super) async fn remove_here(
+    node: &Node,
+    request: RequestId,
+    gone: NodeId,
+    deadline: Duration,
+) -> Result<(), Refusal> {
+    let command = Command::RemoveMember {
+        request,
+        node: gone,
+        at: wall_time(),
+    };
+    leave_group_then(node, gone, command, deadline).await.map(drop)
+}
+
+/// Revokes the vote of `gone`, waits until the lease no longer needs it, and proposes `command`, which deletes the member.
+/// If this stops halfway, `gone` is still a member, and the Raft leader restores its vote.
+pub(super) async fn leave_group_then(
+    node: &Node,
+    gone: NodeId,
+    command: Command,
+    deadline: Duration,
+) -> Result<Applied, Refusal> {
+    let until = Instant::now() + deadline;
+    let _changing = tokio::time::timeout(deadline, node.membership.lock())
+        .await
+        .map_err(|_| Refusal::NotLeader {
+            leader: Some(node.id()),
+            detail: "another membership change is in progress".to_owned(),
+        })?;
+    require_leadership(node)?;
+    let before = node.view.state();
+    let responding = responding(node, &before).await;
+    loop {
+        let metrics = node.metrics();
+        let state = node.view.state();
+        (*state).clone().apply(&command).map_err(Refusal::Rejected)?;
+        let group = &metrics.membership_config;
+        let is_applied = *group.log_id() <= metrics.last_applied;
+        if !is_applied || group.membership().get_joint_config().len() > 1 {
+            return Err(Refusal::NotLeader {
+                leader: Some(node.id()),
+                detail: "another membership change is in progress".to_owned(),
+            });
+        }
+        let step = state.next_removal_step(gone, &responding);
+        match step.map_err(Refusal::Rejected)? {
+            RemovalStep::RevokeVote if gone == node.id() => {
+                return Err(transfer_leadership(node, &responding).await);
+            }
+            RemovalStep::RevokeVote => {
+                tracing::info!(node = %gone, name = state.name_of(gone), "revoking the node's Raft vote");
+                change(node, &metrics, ChangeMembers::RemoveVoters([gone.0].into())).await?;
+            }
+            RemovalStep::AwaitLease if Instant::now() + REPLY_MARGIN >= until => {
+                return Err(Refusal::conflict(
+                    "voters-unsettled",
+                    format!(
+                        "could not remove node \"{}\": the primary did not renew its lease with the remaining \
+                         voters; the node is still a member, so keep its agent running and run \"pgctl explain\"",
+                        state.name_of(gone)
+                    ),
+                ));
+            }
+            RemovalStep::AwaitLease => require_leadership(node)?,
+            RemovalStep::Delete => break,
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    let applied = node.propose_here(command, deadline).await?;
+    if let Some(member) = before.members.get(&gone).filter(|_| responding.contains(&gone)) {
+        // It receives the log as a learner for as long as the lock is held. Older agents report no members.
+        let notified = async {
+            while let Some(reply) = hello(node, member).await
+                && reply.member_ids.contains(&gone.0)
+            {
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        let left = until.saturating_duration_since(Instant::now() + REPLY_MARGIN);
+        drop(tokio::time::timeout(NOTIFY_TIMEOUT.min(left), notified).await);
+    }
+    Ok(applied)
+}
+
+fn require_leadership(node: &Node) -> Result<(), Refusal> {
+    match node.leads() {
+        true => Ok(()),
+        false => Err(Refusal::NotLeader {
+            leader: node.raft_leader().filter(|leader| *leader != node.id()),
+            detail: "this node is not the Raft leader".to_owned(),
+        }),
+    }
+}
+
+/// The other members' replies to a request sent now. Raft's heartbeats would still show a node that has just failed.
+async fn ask_members(node: &Node, state: &ClusterState) -> Vec<HelloReply> {
+    let others = state.members.iter().filter(|(id, _)| **id != node.id());
+    let replies = join_all(others.map(|(_, member)| hello(node, member))).await;
+    replies.into_iter().flatten().collect()
+}
+
+async fn responding(node: &Node, state: &ClusterState) -> BTreeSet<NodeId> {
+    let replies = ask_members(node, state).await;
+    let others = replies.iter().map(|reply| NodeId(reply.node_id));
+    others.chain([node.id()]).collect()
+}
+
+/// The caller repeats its request at the next leader.
+async fn transfer_leadership(node: &Node, responding: &BTreeSet<NodeId>) -> Refusal {
+    let next = best_successor_among(&node.metrics(), |id| id != node.id() && responding.contains(&id));
+    let Some(next) = next else {
+        return Refusal::NotLeader {
+            leader: None,
+            detail: "no other voter can become the Raft leader now".to_owned(),
+        };
+    };
+    tracing::info!(to = %next, "transferring Raft leadership before leaving the group");
+    drop(node.raft().trigger().transfer_leader(next.0).await);
+    Refusal::NotLeader {
+        leader: Some(next),
+        detail: "Raft leadership transfer is in progress".to_owned(),
+    }
+}
+
+/// Maintains [`Node::own_membership`]. Raft sends nothing to a node that was down during its removal, so it has to ask.
+pub(super) async fn watch_own_membership(node: Arc<Node>, state_dir: PathBuf) {
+    let marker = state_dir.join(REMOVED_FILE);
+    if marker.exists() {
+        return note_removal(&node);
+    }
+    let me = node.id();
+    let mut is_first = true;
+    loop {
+        if node.shutting_down.load(Ordering::SeqCst) || node.stopped().is_some() {
+            return;
+        }
+        let state = node.view.state();
+        let replies = match is_first || !node.is_in_contact() {
+            true => ask_members(&node, &state).await,
+            false => Vec::new(),
+        };
+        let excludes_me = |reply: &HelloReply| me.0 < reply.next_node_id && !reply.member_ids.contains(&me.0);
+        if state.was_removed(me) || replies.iter().any(excludes_me) {
+            break;
+        }
+        if state.cluster_id.is_empty() {
+            // The log has not been applied yet, so there was no member to ask.
+            tokio::time::sleep(POLL).await;
+            continue;
+        }
+        is_first = false;
+        node.own_membership.send_replace(Membership::Member);
+        let mut states = node.view.watch();
+        let removed = async { states.wait_for(|state| state.was_removed(me)).await.is_ok() };
+        if tokio::time::timeout(CHECK_EVERY, removed).await == Ok(false) {
+            return;
+        }
+    }
+    note_removal(&node);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || durable::replace(&marker, b"")).await {
+        tracing::warn!(%error, "could not record the removal in the state directory");
+    }
+}
+
+fn note_removal(node: &Node) {
+    node.own_membership.send_replace(Membership::Removed);
+    tracing::warn!(
+        "this node was removed from the cluster; stop its agent, and empty its state directory before adding it again"
+    );
+}

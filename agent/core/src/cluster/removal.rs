@@ -1,0 +1,107 @@
+//! The order in which a member leaves: first its vote, then the lease's dependence on that vote, and then the member.
+//!
+//! Agents contact only members. A voter that is deleted while an old voter set still needs it could never renew or
+//! release a lease again. These functions guide the Raft leader; `apply` does not depend on them.
+
+use super::apply::conflict;
+use super::{ClusterState, Rejected, SyncMode};
+use crate::ids::NodeId;
+use std::collections::BTreeSet;
+
+/// What the Raft leader does next to remove a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RemovalStep {
+    /// Make it a Raft learner.
+    RevokeVote,
+    /// Wait until the lease holder has dropped the old voter sets.
+    AwaitLease,
+    /// Commit the command that deletes the member.
+    Delete,
+}
+
+/// What an agent knows about its own membership.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum Membership {
+    /// The agent has just started and is asking the other agents.
+    Unchecked,
+    /// No agent that responded knows of a removal.
+    #[default]
+    Member,
+    /// Final, because node IDs are never reused.
+    Removed,
+}
+
+impl ClusterState {
+    /// Whether `node` was a member and no longer is. An outdated state can miss a removal, but never invents one.
+    #[must_use]
+    pub fn was_removed(&self, node: NodeId) -> bool {
+        node.0 < self.next_node && !self.members.contains_key(&node)
+    }
+
+    /// The next step in the removal of `node`, given the members whose agents are `responding`.
+    ///
+    /// # Errors
+    /// If the cluster could not continue without `node`.
+    pub fn next_removal_step(
+        &self,
+        node: NodeId,
+        responding: &BTreeSet<NodeId>,
+    ) -> Result<RemovalStep, Rejected> {
+        let name = self.name_of(node);
+        if self.creator == Some(node) && self.holder.is_none() && self.following.is_none() {
+            return Err(conflict(
+                "bootstrap-in-progress",
+                format!(
+                    "cannot remove node \"{name}\": it is bootstrapping the cluster; wait, or empty each \
+                     agent's \"state_dir\" to start over"
+                ),
+            ));
+        }
+        let mut others = responding.clone();
+        others.remove(&node);
+        if !self.voters.votes(node) {
+            // Deleting a silent node costs no vote that the cluster has now, and must work without a primary.
+            let is_dispensable = !responding.contains(&node) && self.voters.majority(&others);
+            return Ok(match self.voters.all().contains(&node) && !is_dispensable {
+                true => RemovalStep::AwaitLease,
+                false => RemovalStep::Delete,
+            });
+        }
+        let mut remaining = self.voters.sets.last().cloned().unwrap_or_default();
+        remaining.remove(&node);
+        if remaining.is_empty() {
+            return Err(conflict(
+                "last-member",
+                "cannot remove the last voter of the cluster; stop its agent instead",
+            ));
+        }
+        if remaining.intersection(&others).count() * 2 <= remaining.len() {
+            let silent = remaining.difference(&others);
+            let silent: Vec<String> = silent.map(|node| self.name_of(*node)).collect();
+            return Err(conflict(
+                "majority-needed",
+                format!(
+                    "cannot remove node \"{name}\": the remaining voters would have no majority; first start \
+                     or remove the nodes that do not respond: {}",
+                    silent.join(", ")
+                ),
+            ));
+        }
+        Ok(RemovalStep::RevokeVote)
+    }
+
+    /// Whether `strict` mode would block all commits for lack of standbys once `node` is removed.
+    #[must_use]
+    pub fn strict_mode_needs(&self, node: NodeId) -> bool {
+        let can_confirm = |state: &ClusterState| {
+            let eligible = state
+                .data_members()
+                .filter(|(id, _)| state.may_be_waited_for(*id));
+            let standbys = eligible.filter(|(id, _)| state.holder != Some(*id));
+            standbys.count() >= state.standbys_wanted() as usize
+        };
+        let mut after = self.clone();
+        after.members.remove(&node);
+        self.settings.sync_mode == SyncMode::Strict && can_confirm(self) && !can_confirm(&after)
+    }
+}

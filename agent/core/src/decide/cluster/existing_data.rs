@@ -1,0 +1,139 @@
+//! Chooses among existing data directories at bootstrap. The others are rewound or follow it, so the chosen one must
+//! contain all of their WAL.
+
+use super::CoordinatorView;
+use crate::ids::NodeId;
+use crate::pg::{ControlState, Position, WalEnd, WalScan};
+use crate::reason::Reason;
+use crate::view::{PgObservation, Server};
+use std::cmp::Reverse;
+
+const KEEP_ONE: &str = "Nothing was changed. Decide which data directory to keep. On the other nodes, stop \
+                        PostgreSQL and move the data directory away.";
+
+struct Directory<'a> {
+    node: NodeId,
+    pg: &'a PgObservation,
+    end: WalEnd,
+}
+
+impl Directory<'_> {
+    /// Whether its own server wrote the end of its WAL. A base backup has the control file of its source.
+    fn was_primary(&self) -> bool {
+        let in_recovery = self.pg.control.is_some_and(|control| {
+            matches!(
+                control.state,
+                ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery
+            )
+        });
+        !in_recovery && !self.pg.unrecovered
+    }
+
+    /// The agent may be unable to log in to a server that it has not started.
+    fn is_running_primary(&self) -> bool {
+        matches!(self.pg.server, Server::Primary(_))
+            || (self.was_primary() && self.pg.postmaster_pid.is_some())
+    }
+}
+
+/// The node whose data directory contains all others; `None` if no node has one. All have the same system identifier.
+pub(super) fn most_advanced(
+    view: &CoordinatorView<'_>,
+    with_data: &[(NodeId, &PgObservation)],
+) -> Result<Option<NodeId>, Reason> {
+    if let [(only, _)] = with_data {
+        return Ok(Some(*only));
+    }
+    let mut directories = Vec::new();
+    for &(node, pg) in with_data {
+        let end = wal_end(&view.name(node), pg)?;
+        directories.push(Directory { node, pg, end });
+    }
+    let Some(best) = directories.iter().max_by_key(|it| {
+        (
+            it.end.position(),
+            it.is_running_primary(),
+            it.was_primary(),
+            !it.pg.external_standby,
+            view.state.may_take_over(it.node),
+            Reverse(it.node),
+        )
+    }) else {
+        return Ok(None);
+    };
+    for other in directories.iter().filter(|it| it.node != best.node) {
+        let problem = match best.end.extent_on_timeline_of(&other.end) {
+            None => "their timeline histories have diverged",
+            Some(extent) if extent < other.end.lsn => "their timeline histories have diverged",
+            Some(_) if other.is_running_primary() => "the latter is running as a primary",
+            // Only one server writes on a timeline, unless a copy of a primary was started as well.
+            Some(extent) if extent > other.end.lsn && other.was_primary() => {
+                "the latter was a primary, and another server continued on its timeline"
+            }
+            Some(_) => continue,
+        };
+        return Err(Reason::shut(
+            "one-timeline-history",
+            format!(
+                "cannot bootstrap from node \"{}\" (WAL ends at {}) without risking commits of node \"{}\" \
+                 (WAL ends at {}): {problem}",
+                view.name(best.node),
+                best.end.position(),
+                view.name(other.node),
+                other.end.position()
+            ),
+            KEEP_ONE,
+        ));
+    }
+    Ok(Some(best.node))
+}
+
+/// Checks that the chosen node's server has recovered at least as far as every other data directory extends.
+pub(super) fn check_recovered(
+    view: &CoordinatorView<'_>,
+    chosen: NodeId,
+    reached: Position,
+) -> Result<(), Reason> {
+    for (node, _) in view.state.data_members().filter(|(node, _)| *node != chosen) {
+        let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
+        let pg = pg.filter(|pg| pg.system_id() == view.state.system_id);
+        if let Some(WalScan::End(end)) = pg.and_then(|pg| pg.wal_scan.as_ref())
+            && end.position() > reached
+        {
+            return Err(Reason::shut(
+                "one-timeline-history",
+                format!(
+                    "node \"{}\" has recovered to {reached}, but the WAL of node \"{}\" ends at {}",
+                    view.name(chosen),
+                    view.name(node),
+                    end.position()
+                ),
+                "To keep the other node's data, empty each agent's \"state_dir\" and restart the agents. To \
+                 discard it, stop PostgreSQL there and move its data directory away.",
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn wal_end(name: &str, pg: &PgObservation) -> Result<WalEnd, Reason> {
+    const ID: &str = "end-of-wal-known";
+    match (&pg.server, &pg.wal_scan) {
+        (Server::Primary(primary), _) => Ok(WalEnd {
+            history: primary.history.clone(),
+            lsn: primary.position.lsn,
+            last_crc: None,
+        }),
+        (_, Some(WalScan::End(end))) => Ok(end.clone()),
+        (_, Some(WalScan::Failed { error })) => Err(Reason::shut(
+            ID,
+            format!("could not find the end of WAL on node \"{name}\": {error}"),
+            KEEP_ONE,
+        )),
+        (_, None) => Err(Reason::shut(
+            ID,
+            format!("node \"{name}\" has not reported the end of its WAL yet"),
+            "Wait for its agent to read the WAL. If the agent is version 0.3.0 or older, upgrade it.",
+        )),
+    }
+}

@@ -1,0 +1,424 @@
+//! Every sequence of additions and removals between one and five nodes, also with a node down.
+//!
+//! Clients commit throughout, under all safety checks. A removal must succeed exactly if the running nodes keep a
+//! majority, the cluster must acknowledge commits after every step, and it must be healthy at the end.
+//! `PGCTL_SIM_MEMBER_STEPS` sets the length of the sequences (default: 3), and `PGCTL_SIM_CASE` replays one by its name.
+
+use crate::clock::{MS, Time};
+use crate::event::Event;
+use crate::plan::Plan;
+use crate::raft::{Raft, RaftEvent, id, index};
+use crate::rng::Rng;
+use crate::world::World;
+use agent_core::cluster::{Command, MemberKind, RemovalStep, SyncMode};
+use agent_core::ids::NodeId;
+use std::collections::BTreeSet;
+
+const MAX_NODES: usize = 5;
+const POLL: Time = 10 * MS;
+const TIMEOUT: Time = 90_000 * MS;
+/// The Raft leader abandons a removal after this time.
+const REMOVAL_TIMEOUT: Time = 15_000 * MS;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Change {
+    AddData,
+    AddWitness,
+    /// The running member with the lowest ID, other than the primary.
+    RemoveOldest,
+    RemoveNewest,
+    RemoveRaftLeader,
+    RemoveFailed,
+}
+
+/// A machine fails at the step with that number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outage {
+    None,
+    /// It stays down until the end of the sequence.
+    StandbyBefore(usize),
+    PrimaryBefore(usize),
+    /// The primary's agent dies for a moment, right after a vote is revoked.
+    PrimaryDuring(usize),
+}
+
+#[derive(Debug, Clone)]
+struct Case {
+    nodes: usize,
+    mode: SyncMode,
+    changes: Vec<Change>,
+    outage: Outage,
+    /// The defect of version 0.3.0.
+    deletes_early: bool,
+}
+
+struct Run {
+    world: World,
+    failed: Option<usize>,
+    removed: u64,
+    refused: u64,
+}
+
+impl Case {
+    fn run(&self) -> Run {
+        let name = format!("{self:?}");
+        let mut plan = Plan::healthy(self.nodes + self.changes.len(), self.mode);
+        plan.tasks = false;
+        let additions = self.changes.iter().filter_map(|change| match change {
+            Change::AddData => Some(MemberKind::Data),
+            Change::AddWitness => Some(MemberKind::Witness),
+            _ => None,
+        });
+        for (kind, added) in plan.kinds[self.nodes..].iter_mut().zip(additions) {
+            *kind = added;
+        }
+        let seed = name
+            .bytes()
+            .fold(0, |sum: u64, byte| sum.wrapping_mul(31) ^ u64::from(byte));
+        let verbose = std::env::var("PGCTL_SIM_CASE").is_ok_and(|case| case == name);
+        let mut run = Run {
+            world: World::with_plan(plan, Rng::new(seed), None, verbose),
+            failed: None,
+            removed: 0,
+            refused: 0,
+        };
+        run.boot(self.nodes);
+        for (step, change) in self.changes.iter().enumerate() {
+            if self.outage == Outage::StandbyBefore(step) || self.outage == Outage::PrimaryBefore(step) {
+                run.fail(self.outage == Outage::PrimaryBefore(step));
+            }
+            run.world.note(|| format!("--- {change:?}"));
+            if matches!(change, Change::AddData | Change::AddWitness) {
+                run.add();
+            } else if let Some(node) = run.target(*change) {
+                run.remove(
+                    node,
+                    self.outage == Outage::PrimaryDuring(step),
+                    self.deletes_early,
+                );
+            }
+            run.expect_commits();
+        }
+        if let Some(node) = run.failed.take() {
+            run.world.start_agent(node);
+        }
+        run.expect_healthy();
+        run
+    }
+}
+
+impl Run {
+    fn boot(&mut self, nodes: usize) {
+        let world = &mut self.world;
+        world.healed = true;
+        world.last = Time::MAX;
+        world.raft = Raft::new((0..nodes).map(id).collect());
+        let mut command = world.founding();
+        if let Command::Found { members, .. } = &mut command {
+            members.retain(|node, _| index(*node) < nodes);
+        }
+        for node in 0..world.nodes.len() {
+            world.nodes[node].disk.promise_limit = world.plan.settings.timing.promise();
+        }
+        (0..nodes).for_each(|node| world.start_agent(node));
+        world.found(&command);
+        world.after(0, Event::Raft(RaftEvent::Tick));
+        world.after(world.plan.commit_every, Event::Client);
+        self.expect_healthy();
+    }
+
+    fn responding(&self) -> BTreeSet<NodeId> {
+        let members = self.world.raft.newest().members.keys().copied();
+        members
+            .filter(|node| self.world.nodes[index(*node)].agent.is_some())
+            .collect()
+    }
+
+    /// Lets a moment pass; false after a violation.
+    fn advance(&mut self) -> bool {
+        if self.world.checks.violation.is_none() {
+            self.world.after(POLL, Event::Yield);
+            self.world.run_events();
+            self.world.finish_voters();
+        }
+        self.world.checks.violation.is_none()
+    }
+
+    /// Waits while the Raft leader gives each responding member a vote.
+    fn expect(&mut self, what: &str, done: impl Fn(&Run) -> bool) {
+        let deadline = self.world.now + TIMEOUT;
+        while self.advance() {
+            let mut voters = self.world.raft.membership[0].clone();
+            let learner = self.responding().into_iter().find(|node| !voters.contains(node));
+            if let Some(learner) = learner {
+                voters.insert(learner);
+                self.world.change_voters(voters);
+            } else if self.world.raft.membership.len() == 1 && done(self) {
+                return;
+            }
+            if self.world.now > deadline {
+                let why = self.world.why_not_whole();
+                self.world
+                    .violation(&format!("timed out waiting for {what}: {why}"));
+            }
+        }
+    }
+
+    fn expect_commits(&mut self) {
+        self.expect("settled voters", |run| {
+            !run.world.raft.newest().voters.unsettled()
+        });
+        // An earlier lease must not be what keeps the primary running.
+        let lease_over = self.world.now + self.world.plan.settings.timing.promise_ms * MS;
+        self.expect("the end of the lease", |run| run.world.now > lease_over);
+        let before = self.world.checks.acknowledged;
+        self.expect("commits", |run| run.world.checks.acknowledged > before + 3);
+    }
+
+    fn expect_healthy(&mut self) {
+        self.expect("a healthy cluster", |run| run.world.why_not_whole().is_empty());
+        self.expect_commits();
+    }
+
+    fn power_off(&mut self, node: usize) {
+        self.world.kill_server(node);
+        self.world.guard_starts_anew(node);
+        self.world.stop_agent(node);
+    }
+
+    /// Does nothing if the cluster could not survive the failure.
+    fn fail(&mut self, primary: bool) {
+        self.expect_healthy();
+        let state = self.world.raft.newest().clone();
+        if state.members.len() < 3 || (primary && state.data_members().count() < 2) {
+            return;
+        }
+        let node = state
+            .members
+            .keys()
+            .find(|node| (state.holder == Some(**node)) == primary);
+        let node = index(*node.expect("the cluster has a primary and other members"));
+        self.power_off(node);
+        self.failed = Some(node);
+        self.expect_commits();
+    }
+
+    fn add(&mut self) {
+        let state = self.world.raft.newest().clone();
+        let node = NodeId(state.next_node);
+        let Command::Found { members, .. } = self.world.founding() else {
+            unreachable!("the bootstrap command lists every machine")
+        };
+        if state.members.len() < MAX_NODES {
+            let command = Command::AddMember {
+                request: self.world.request(),
+                member: members[&node].clone(),
+                at: self.world.wall(),
+            };
+            self.world.append(&command).expect("the name is new");
+            self.world.start_agent(index(node));
+        }
+    }
+
+    fn target(&self, change: Change) -> Option<NodeId> {
+        let holder = self.world.raft.newest().holder;
+        let mut running = self.responding().into_iter().filter(|node| holder != Some(*node));
+        match change {
+            Change::RemoveOldest => running.next(),
+            Change::RemoveNewest => running.next_back(),
+            Change::RemoveRaftLeader => running.find(|node| self.world.raft.leader == Some(index(*node))),
+            Change::RemoveFailed => self.failed.map(id),
+            Change::AddData | Change::AddWitness => None,
+        }
+    }
+
+    fn set_maintenance(&mut self, node: NodeId, on: bool) {
+        let command = Command::Maintenance {
+            request: self.world.request(),
+            node,
+            on,
+            at: self.world.wall(),
+            until: None,
+        };
+        self.world.append(&command).expect("the node is a member");
+    }
+
+    fn remove(&mut self, node: NodeId, crashes: bool, deletes_early: bool) {
+        if self.failed != Some(index(node)) {
+            self.set_maintenance(node, true);
+            self.expect("a synchronous set without the node", |run| {
+                let rules = &run.world.raft.newest().sync;
+                rules.iter().all(|rule| !rule.members.contains(&node))
+            });
+        }
+        let remaining = self.world.raft.newest().members.len() - 1;
+        let running = self.responding().iter().filter(|it| **it != node).count();
+        let is_removed = self.lead_removal(node, crashes, deletes_early);
+        if !crashes && is_removed != (running * 2 > remaining) {
+            let text = format!("removed: {is_removed}, with {running} of {remaining} other nodes running");
+            self.world.violation(&text);
+        }
+        if is_removed {
+            self.removed += 1;
+            self.failed.take_if(|failed| *failed == index(node));
+            self.power_off(index(node));
+        } else {
+            self.refused += 1;
+            self.set_maintenance(node, false);
+        }
+    }
+
+    /// The Raft leader's part, as in `agent/consensus/src/removal.rs`.
+    fn lead_removal(&mut self, node: NodeId, mut crashes: bool, deletes_early: bool) -> bool {
+        let command = Command::RemoveMember {
+            request: self.world.request(),
+            node,
+            at: self.world.wall(),
+        };
+        let deadline = self.world.now + REMOVAL_TIMEOUT;
+        while self.advance() && self.world.now < deadline {
+            let state = self.world.raft.newest().clone();
+            let leader = self.world.raft.leader;
+            let leader = leader.filter(|leader| self.world.reaches_majority(*leader));
+            if leader.is_none() || self.world.raft.membership.len() > 1 {
+                continue;
+            }
+            let step = (*state).clone().apply(&command);
+            match step.and_then(|_| state.next_removal_step(node, &self.responding())) {
+                Err(_) => return false,
+                Ok(RemovalStep::RevokeVote) if leader == Some(index(node)) => self.world.elect(),
+                Ok(RemovalStep::RevokeVote) => {
+                    let voters = &self.world.raft.membership[0] - &BTreeSet::from([node]);
+                    self.world.change_voters(voters);
+                    if let Some(holder) = state.holder.filter(|_| std::mem::take(&mut crashes)) {
+                        let downtime = *self.world.rng.pick(&[150 * MS, 3_000 * MS]);
+                        self.world.crash_agent(index(holder), downtime);
+                    }
+                }
+                Ok(RemovalStep::AwaitLease) if !deletes_early => {}
+                Ok(RemovalStep::AwaitLease | RemovalStep::Delete) => {
+                    return self.world.append(&command).is_ok();
+                }
+            }
+        }
+        false
+    }
+}
+
+/// The sequences of `length` changes that stay between one and five nodes if none is refused.
+fn sequences(nodes: usize, length: usize, changes: &[Change]) -> Vec<Vec<Change>> {
+    if length == 0 {
+        return vec![Vec::new()];
+    }
+    let mut all = Vec::new();
+    for &change in changes {
+        let after = match change {
+            Change::AddData | Change::AddWitness => nodes + 1,
+            _ => nodes - 1,
+        };
+        if (1..=MAX_NODES).contains(&after) {
+            let rests = sequences(after, length - 1, changes);
+            all.extend(rests.iter().map(|rest| [&[change], &rest[..]].concat()));
+        }
+    }
+    all
+}
+
+fn check_all(length: usize, changes: &[Change]) {
+    let only = std::env::var("PGCTL_SIM_CASE").ok();
+    let (mut runs, mut removed, mut refused) = (0, 0, 0);
+    let mut failures = Vec::new();
+    for nodes in 1..=MAX_NODES {
+        for changes in sequences(nodes, length, changes) {
+            let outages = (0..length).flat_map(|step| {
+                [
+                    Outage::StandbyBefore(step),
+                    Outage::PrimaryBefore(step),
+                    Outage::PrimaryDuring(step),
+                ]
+            });
+            for outage in outages.chain([Outage::None]) {
+                let first_failed = changes.iter().position(|it| *it == Change::RemoveFailed);
+                let applies = match outage {
+                    Outage::None => first_failed.is_none(),
+                    Outage::StandbyBefore(step) | Outage::PrimaryBefore(step) => {
+                        first_failed.is_none_or(|at| at >= step)
+                    }
+                    Outage::PrimaryDuring(step) => {
+                        first_failed.is_none()
+                            && !matches!(changes[step], Change::AddData | Change::AddWitness)
+                    }
+                };
+                for mode in [SyncMode::Quorum, SyncMode::Async]
+                    .into_iter()
+                    .filter(|_| applies)
+                {
+                    let case = Case {
+                        nodes,
+                        mode,
+                        changes: changes.clone(),
+                        outage,
+                        deletes_early: false,
+                    };
+                    if only.as_ref().is_some_and(|only| *only != format!("{case:?}")) {
+                        continue;
+                    }
+                    let run = case.run();
+                    (runs, removed, refused) = (runs + 1, removed + run.removed, refused + run.refused);
+                    failures.extend(run.world.checks.violation.map(|it| format!("{case:?}: {it}")));
+                }
+            }
+        }
+    }
+    eprintln!(
+        "{runs} runs, {removed} removals, {refused} refusals, {} violations",
+        failures.len()
+    );
+    assert!(
+        failures.is_empty(),
+        "{}",
+        failures[..failures.len().min(10)].join("\n")
+    );
+    assert!(only.is_some() || (removed > 0 && refused > 0));
+}
+
+#[test]
+fn every_short_sequence_of_membership_changes_keeps_the_cluster_writable() {
+    use Change::*;
+    let length = crate::number("PGCTL_SIM_MEMBER_STEPS").map_or(3, |steps| steps as usize);
+    check_all(
+        length,
+        &[
+            AddData,
+            AddWitness,
+            RemoveOldest,
+            RemoveNewest,
+            RemoveRaftLeader,
+            RemoveFailed,
+        ],
+    );
+}
+
+#[test]
+fn every_path_between_one_and_five_nodes_keeps_the_cluster_writable() {
+    check_all(MAX_NODES, &[Change::AddData, Change::RemoveOldest]);
+}
+
+#[test]
+fn deleting_a_member_before_the_voters_have_settled_is_caught() {
+    for (nodes, outage) in [(2, Outage::None), (4, Outage::StandbyBefore(0))] {
+        let caught = [Change::RemoveOldest, Change::RemoveNewest]
+            .into_iter()
+            .any(|change| {
+                let case = Case {
+                    nodes,
+                    mode: SyncMode::Quorum,
+                    changes: vec![change],
+                    outage,
+                    deletes_early: true,
+                };
+                case.run().world.checks.violation.is_some()
+            });
+        assert!(caught, "{nodes} nodes");
+    }
+}

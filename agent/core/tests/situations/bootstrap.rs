@@ -1,0 +1,129 @@
+//! Bootstrap over several existing data directories.
+
+use crate::fixtures::*;
+use agent_core::cluster::{Command, SyncMode};
+use agent_core::decide::cluster::{ClusterAction, decide};
+use agent_core::ids::NodeId;
+use agent_core::pg::{ControlState, Lsn, TimelineHistory, TimelineId, TimelineSwitch, WalEnd, WalScan};
+use agent_core::view::{PgObservation, Server};
+
+/// A stopped server whose WAL left each timeline at the given position, and ends at the last one.
+fn stopped(state: ControlState, path: &[(u32, u64)]) -> PgObservation {
+    let (&(timeline, lsn), ancestors) = path.split_last().expect("a position");
+    let switches = ancestors.iter().map(|&(timeline, end)| TimelineSwitch {
+        timeline: TimelineId(timeline),
+        end: Lsn(end),
+    });
+    let mut pg = observed(Server::Down, state, 1);
+    pg.wal_scan = Some(WalScan::End(WalEnd {
+        history: TimelineHistory::new(TimelineId(timeline), switches.collect()),
+        lsn: Lsn(lsn),
+        last_crc: Some(1),
+    }));
+    pg
+}
+
+fn follower(path: &[(u32, u64)]) -> PgObservation {
+    stopped(ControlState::InArchiveRecovery, path)
+}
+
+fn writer(path: &[(u32, u64)]) -> PgObservation {
+    stopped(ControlState::InProduction, path)
+}
+
+fn empty() -> PgObservation {
+    observed(Server::NoData, ControlState::ShutDown, 1)
+}
+
+/// The chosen node, or the ID of the reason that blocks the choice.
+fn choice(directories: [PgObservation; 3]) -> Result<NodeId, String> {
+    let state = founded(SyncMode::Quorum);
+    let reports = [N1, N2, N3].into_iter().zip(directories);
+    let reports = reports.map(|(node, pg)| report(node, pg)).collect();
+    let decision = decide(&coordinator_view(N1, &state, reports));
+    match decision.actions[..] {
+        [ClusterAction::Propose(Command::ChooseCreator { node, .. })] => Ok(node),
+        [] => Err(decision.reasons[0].id.to_string()),
+        _ => panic!("{decision:?}"),
+    }
+}
+
+#[test]
+fn the_directory_that_contains_all_others_is_chosen() {
+    let cases = [
+        (follower(&[(1, 200)]), follower(&[(1, 300)])),
+        (follower(&[(1, 300)]), writer(&[(1, 300)])),
+        // The former primary of a switchover, and a standby that missed it.
+        (writer(&[(1, 300)]), follower(&[(1, 300), (5, 400)])),
+        (follower(&[(1, 200)]), follower(&[(1, 300), (5, 400), (9, 500)])),
+        (follower(&[(1, 300), (2, 350)]), primary(at(2, 400), 300, 0, &[])),
+    ];
+    for (behind, ahead) in cases {
+        assert_eq!(choice([behind.clone(), ahead.clone(), empty()]), Ok(N2));
+        assert_eq!(choice([ahead, behind.clone(), behind]), Ok(N1));
+    }
+}
+
+#[test]
+fn directories_that_may_have_diverged_are_refused() {
+    let mut other_record = writer(&[(1, 300)]);
+    if let Some(WalScan::End(end)) = &mut other_record.wal_scan {
+        end.last_crc = Some(2);
+    }
+    let cases = [
+        (follower(&[(1, 900)]), writer(&[(1, 300), (5, 400)])),
+        (follower(&[(1, 300), (2, 400)]), follower(&[(1, 300), (3, 400)])),
+        (follower(&[(1, 200), (2, 400)]), follower(&[(1, 300), (2, 500)])),
+        (writer(&[(1, 300)]), writer(&[(1, 400)])),
+        (writer(&[(1, 300)]), other_record),
+        (
+            primary(at(2, 400), 300, 0, &[]),
+            writer(&[(1, 300), (2, 400), (3, 500)]),
+        ),
+        (primary(at(2, 400), 300, 0, &[]), primary(at(2, 400), 300, 0, &[])),
+    ];
+    for (one, other) in cases {
+        let refused = Err("one-timeline-history".to_owned());
+        assert_eq!(choice([one.clone(), other.clone(), empty()]), refused);
+        assert_eq!(choice([empty(), other, one]), refused);
+    }
+}
+
+#[test]
+fn nothing_is_chosen_until_every_directory_has_been_read() {
+    let mut damaged = down();
+    damaged.wal_scan = Some(WalScan::Failed {
+        error: "WAL is missing".to_owned(),
+    });
+    let mut unreadable = empty();
+    unreadable.server = Server::Unusable {
+        why: "permission denied".to_owned(),
+    };
+    for (unknown, id) in [
+        (down(), "end-of-wal-known"),
+        (damaged, "end-of-wal-known"),
+        (unreadable.clone(), "data-nodes-reported"),
+    ] {
+        assert_eq!(
+            choice([writer(&[(1, 300)]), unknown, empty()]),
+            Err(id.to_owned())
+        );
+    }
+    assert!(
+        choice([empty(), unreadable, empty()]).is_err(),
+        "no initdb either"
+    );
+}
+
+#[test]
+fn the_first_epoch_waits_if_the_chosen_server_recovers_less_than_another_has() {
+    let mut state = founded(SyncMode::Quorum);
+    (state.creator, state.system_id) = (Some(N1), Some(SYSTEM));
+    for (recovered, rule) in [(200, "compare-data-directories"), (300, "first-epoch")] {
+        let reports = vec![
+            report(N1, standby(at(1, recovered), false)),
+            report(N2, follower(&[(1, 300)])),
+        ];
+        assert_eq!(decide(&coordinator_view(N1, &state, reports)).rule, rule);
+    }
+}

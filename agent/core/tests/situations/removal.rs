@@ -1,0 +1,65 @@
+//! The removal of a member. The simulator covers the sequences that succeed.
+
+use crate::fixtures::*;
+use agent_core::cluster::{ClusterState, Rejected, RemovalStep, SyncMode};
+use agent_core::decide::node::{NodeAction, decide};
+use agent_core::ids::NodeId;
+
+fn step(state: &ClusterState, node: NodeId, responding: &[NodeId]) -> Result<RemovalStep, String> {
+    state
+        .next_removal_step(node, &nodes(responding))
+        .map_err(|rejected| match rejected {
+            Rejected::Conflict { id, .. } => id,
+            other => panic!("{other}"),
+        })
+}
+
+#[test]
+fn a_running_node_is_deleted_only_after_the_lease_has_dropped_its_vote() {
+    let mut state = serving(SyncMode::Quorum);
+    assert_eq!(step(&state, N3, &[N1, N3]), Err("majority-needed".to_owned()));
+    assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::RevokeVote));
+    state.apply_voters(9, &[nodes(&[N1, N2])]);
+    assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::AwaitLease));
+    assert_eq!(step(&state, N3, &[N1]), Ok(RemovalStep::AwaitLease));
+    assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::Delete));
+    state.voters.settle(9);
+    assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::Delete));
+}
+
+#[test]
+fn the_bootstrap_node_cannot_be_removed() {
+    let mut state = founded(SyncMode::Quorum);
+    state.creator = Some(N2);
+    assert_eq!(
+        step(&state, N2, &[N1, N2, N3]),
+        Err("bootstrap-in-progress".to_owned())
+    );
+}
+
+#[test]
+fn strict_mode_needs_its_last_standby() {
+    for (mode, needed) in [(SyncMode::Strict, true), (SyncMode::Quorum, false)] {
+        let mut state = serving(mode);
+        assert!(!state.strict_mode_needs(N3));
+        state.members.remove(&N3);
+        assert_eq!(state.strict_mode_needs(N2), needed);
+    }
+}
+
+#[test]
+fn a_removed_node_stops_its_server_and_keeps_its_data() {
+    let outdated = serving(SyncMode::Quorum);
+    let mut current = outdated.clone();
+    current.members.remove(&N3);
+    for (state, told) in [(&current, false), (&outdated, true)] {
+        for (pg, actions) in [
+            (standby(at(2, 300), true), vec![NodeAction::Stop]),
+            (down(), vec![]),
+        ] {
+            let mut view = node_view(N3, state, pg);
+            view.memory.removed = told;
+            assert_eq!(decide(&view).actions, actions);
+        }
+    }
+}

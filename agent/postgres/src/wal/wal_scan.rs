@@ -1,0 +1,369 @@
+//! Finds the end of WAL in a data directory without starting a server or changing a file.
+
+use super::wal_files;
+use crate::data_directory::control_file::ControlData;
+use crate::{Instance, PgError};
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId, WalEnd};
+use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+const PAGE_HEADER: u64 = 24;
+const SEGMENT_HEADER: u64 = 40;
+const RECORD_HEADER: usize = 24;
+/// The offset of `xl_crc`, which covers the record's data and then the header before it.
+const CRC_AT: usize = 20;
+const FIRST_IS_CONTRECORD: u16 = 1;
+const FIRST_IS_OVERWRITE_CONTRECORD: u16 = 8;
+const XLOG_SWITCH: u8 = 0x40;
+
+impl Instance {
+    /// Reads the WAL from the last checkpoint to the last valid record. A server may be running.
+    ///
+    /// # Errors
+    /// If a file cannot be read, or the WAL ends before the data directory is consistent.
+    pub async fn scan_wal(&self) -> Result<WalEnd, PgError> {
+        self.off_thread(|this| {
+            loop {
+                let control = this.existing_control()?;
+                let end = scan(&this.config().data_dir, &control);
+                // A checkpoint recycles segments, which would look like the end of WAL.
+                if this.existing_control()?.file.checkpoint == control.file.checkpoint {
+                    return end;
+                }
+            }
+        })
+        .await
+    }
+}
+
+fn scan(data_dir: &Path, control: &ControlData) -> Result<WalEnd, PgError> {
+    let mut best: Option<WalEnd> = None;
+    for history in histories(data_dir, control)? {
+        let mut reader = Reader {
+            data_dir,
+            control,
+            history: &history,
+            segment: None,
+            page: Vec::new(),
+            loaded: None,
+        };
+        let end = reader.read_to_end()?;
+        if end.as_ref().map(WalEnd::position) > best.as_ref().map(WalEnd::position) {
+            best = end;
+        }
+    }
+    let needed = control.file.checkpoint.max(control.file.min_recovery);
+    best.filter(|end| end.lsn >= needed)
+        .ok_or_else(|| PgError::Unusable {
+            path: wal_files::folder(data_dir),
+            why: format!("WAL is missing or damaged before {needed}, which the control file requires"),
+        })
+}
+
+/// The checkpoint's timeline, and every later one that contains the checkpoint.
+fn histories(data_dir: &Path, control: &ControlData) -> Result<Vec<TimelineHistory>, PgError> {
+    let own = control.file.timeline;
+    let mut histories = vec![match wal_files::history_path(data_dir, own).exists() {
+        true => wal_files::history(data_dir, own)?,
+        false => TimelineHistory::new(own, Vec::new()),
+    }];
+    let directory = wal_files::folder(data_dir);
+    for entry in std::fs::read_dir(&directory).map_err(PgError::file("read", &directory))? {
+        let name = entry.map_err(PgError::file("read", &directory))?.file_name();
+        let id = name.to_str().and_then(|name| name.strip_suffix(".history"));
+        let timeline = id.and_then(|id| u32::from_str_radix(id, 16).ok()).map(TimelineId);
+        if let Some(timeline) = timeline.filter(|timeline| *timeline > own) {
+            let history = wal_files::history(data_dir, timeline)?;
+            if history.end_of(own) > Some(control.file.checkpoint) {
+                histories.push(history);
+            }
+        }
+    }
+    Ok(histories)
+}
+
+enum Record {
+    Valid {
+        start: u64,
+        end: u64,
+        previous: u64,
+        crc: u32,
+    },
+    /// A crash cut the record short, and the server continued on this page.
+    Overwritten {
+        page: u64,
+    },
+    Invalid,
+}
+
+/// Reads records along one timeline history.
+struct Reader<'a> {
+    data_dir: &'a Path,
+    control: &'a ControlData,
+    history: &'a TimelineHistory,
+    segment: Option<(PathBuf, File)>,
+    page: Vec<u8>,
+    /// The arguments with which `page` was loaded.
+    loaded: Option<(u64, TimelineId)>,
+}
+
+impl Reader<'_> {
+    fn read_to_end(&mut self) -> Result<Option<WalEnd>, PgError> {
+        let mut at = self.control.file.checkpoint.0;
+        let mut last = None;
+        loop {
+            match self.record(at)? {
+                Record::Valid {
+                    start,
+                    end,
+                    previous,
+                    crc,
+                } if last.is_none_or(|(before, _, _)| before == previous) => {
+                    last = Some((start, end, crc));
+                    at = end;
+                }
+                Record::Overwritten { page } if last.is_some() => at = page,
+                Record::Valid { .. } | Record::Overwritten { .. } | Record::Invalid => break,
+            }
+        }
+        Ok(last.map(|(_, end, crc)| {
+            let timeline = wal_files::owner_of(self.history, Lsn(end));
+            let ancestors = self.history.switches.iter().filter(|it| it.timeline < timeline);
+            WalEnd {
+                history: TimelineHistory::new(timeline, ancestors.copied().collect()),
+                lsn: Lsn(end),
+                last_crc: Some(crc),
+            }
+        }))
+    }
+
+    fn record(&mut self, mut at: u64) -> Result<Record, PgError> {
+        let (page_size, segment_size) = (self.control.page_size, self.control.segment_size);
+        let timeline = wal_files::owner_of(self.history, Lsn(at + 1));
+        let mut header = Vec::with_capacity(RECORD_HEADER);
+        let (mut start, mut left, mut crc) = (None, 0, 0);
+        while start.is_none() || left > 0 {
+            let page = at - at % page_size;
+            if !self.load(page, timeline)? {
+                return Ok(Record::Invalid);
+            }
+            if at == page {
+                let flags = u16::from_ne_bytes(field(&self.page, 2));
+                if start.is_some() && flags & FIRST_IS_OVERWRITE_CONTRECORD != 0 {
+                    return Ok(Record::Overwritten { page });
+                }
+                if (flags & FIRST_IS_CONTRECORD != 0) != start.is_some() {
+                    return Ok(Record::Invalid);
+                }
+                at += match at.is_multiple_of(segment_size) {
+                    true => SEGMENT_HEADER,
+                    false => PAGE_HEADER,
+                };
+            }
+            let rest = &self.page[(at - page) as usize..];
+            if start.is_none() {
+                start = Some(at);
+                left = u32::from_ne_bytes(field(rest, 0)) as usize;
+                if left < RECORD_HEADER {
+                    return Ok(Record::Invalid);
+                }
+            }
+            let part = &rest[..left.min(rest.len())];
+            let (of_header, data) = part.split_at((RECORD_HEADER - header.len()).min(part.len()));
+            header.extend_from_slice(of_header);
+            crc = crc32c::crc32c_append(crc, data);
+            left -= part.len();
+            at += part.len() as u64;
+        }
+        let crc = crc32c::crc32c_append(crc, &header[..CRC_AT]);
+        let is_switch = header[17] == 0 && header[16] & 0xF0 == XLOG_SWITCH;
+        Ok(match start {
+            Some(start) if crc == u32::from_ne_bytes(field(&header, CRC_AT)) => Record::Valid {
+                start,
+                end: at.next_multiple_of(if is_switch { segment_size } else { 8 }),
+                previous: u64::from_ne_bytes(field(&header, 8)),
+                crc,
+            },
+            _ => Record::Invalid,
+        })
+    }
+
+    /// Loads the page at `address` for a record of `timeline`; false if no file has it. The first segment of a later
+    /// timeline begins with a copy of the WAL before the fork, and may be the only complete copy.
+    fn load(&mut self, address: u64, timeline: TimelineId) -> Result<bool, PgError> {
+        if self.loaded == Some((address, timeline)) {
+            return Ok(true);
+        }
+        self.loaded = None;
+        self.page.resize(self.control.page_size as usize, 0);
+        let (history, segment_size) = (self.history, self.control.segment_size);
+        let ancestors = history.switches.iter().rev().map(|switch| switch.timeline);
+        let newest_first = std::iter::once(history.timeline).chain(ancestors);
+        for candidate in newest_first.take_while(|it| *it >= timeline) {
+            let name = wal_files::segment_name(candidate, Lsn(address), segment_size);
+            let path = wal_files::folder(self.data_dir).join(name);
+            let file = match self.segment.take_if(|(open, _)| *open == path) {
+                Some((_, file)) => file,
+                None => match os_account::open(&path) {
+                    Ok(file) => file,
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    Err(error) => return Err(PgError::file("open", &path)(error)),
+                },
+            };
+            match file.read_exact_at(&mut self.page, address % segment_size) {
+                Ok(()) => {}
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => continue,
+                Err(error) => return Err(PgError::file("read", &path)(error)),
+            }
+            self.segment = Some((path, file));
+            // A recycled segment has the page addresses of its earlier use.
+            if u64::from_ne_bytes(field(&self.page, 8)) == address {
+                self.loaded = Some((address, timeline));
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Zeros if `bytes` is too short, which no valid length or address is.
+fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    let field = bytes.get(at..).and_then(<[u8]>::first_chunk);
+    field.copied().unwrap_or([0; N])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::pg::{ControlFile, ControlState, Position, SystemId};
+
+    const PAGE: usize = 8192;
+    const SEGMENT: usize = 1 << 20;
+
+    #[derive(Clone, Default)]
+    struct Wal {
+        bytes: Vec<u8>,
+        previous: u64,
+        flags: u16,
+    }
+
+    impl Wal {
+        fn begin_page(&mut self, flags: u16) {
+            let at = self.bytes.len();
+            if at.is_multiple_of(PAGE) {
+                let mut header = vec![0; if at.is_multiple_of(SEGMENT) { 40 } else { 24 }];
+                header[2..4].copy_from_slice(&(flags | std::mem::take(&mut self.flags)).to_ne_bytes());
+                header[8..16].copy_from_slice(&(at as u64).to_ne_bytes());
+                self.bytes.extend(header);
+            }
+        }
+
+        /// Returns the end of the record.
+        fn append(&mut self, info: u8, length: usize) -> u64 {
+            self.begin_page(0);
+            let mut record = vec![7; length];
+            record[..4].copy_from_slice(&(length as u32).to_ne_bytes());
+            record[8..16].copy_from_slice(&self.previous.to_ne_bytes());
+            (record[16], record[17]) = (info, 0);
+            let crc = crc32c::crc32c_append(crc32c::crc32c(&record[24..]), &record[..20]);
+            record[20..24].copy_from_slice(&crc.to_ne_bytes());
+            self.previous = self.bytes.len() as u64;
+            for byte in record {
+                self.begin_page(FIRST_IS_CONTRECORD);
+                self.bytes.push(byte);
+            }
+            let unit = if info == XLOG_SWITCH { SEGMENT } else { 8 };
+            self.bytes.resize(self.bytes.len().next_multiple_of(unit), 0);
+            self.bytes.len() as u64
+        }
+
+        fn write(&self, dir: &Path, timeline: u32) {
+            std::fs::create_dir_all(wal_files::folder(dir)).unwrap();
+            for (number, bytes) in self.bytes.chunks(SEGMENT).enumerate() {
+                let lsn = Lsn((number * SEGMENT) as u64);
+                let name = wal_files::segment_name(TimelineId(timeline), lsn, SEGMENT as u64);
+                let mut bytes = bytes.to_vec();
+                bytes.resize(SEGMENT, 0);
+                std::fs::write(wal_files::folder(dir).join(name), bytes).unwrap();
+            }
+        }
+    }
+
+    fn end_in(dir: &Path, min_recovery: u64) -> Option<(u32, u64)> {
+        let control = ControlData {
+            file: ControlFile {
+                system_id: SystemId(1),
+                state: ControlState::InProduction,
+                checkpoint: Lsn(SEGMENT_HEADER),
+                redo: Lsn(SEGMENT_HEADER),
+                timeline: TimelineId(1),
+                min_recovery: Lsn(min_recovery),
+                min_recovery_timeline: TimelineId(1),
+                checksums: true,
+            },
+            segment_size: SEGMENT as u64,
+            page_size: PAGE as u64,
+            limits: Default::default(),
+        };
+        let Position { timeline, lsn } = scan(dir, &control).ok()?.position();
+        Some((timeline.0, lsn.0))
+    }
+
+    fn end_of(wal: &Wal, min_recovery: u64) -> Option<(u32, u64)> {
+        let dir = tempfile::tempdir().unwrap();
+        wal.write(dir.path(), 1);
+        end_in(dir.path(), min_recovery)
+    }
+
+    #[test]
+    fn records_are_followed_across_pages_segments_and_switches() {
+        let mut wal = Wal::default();
+        // The second header is split between two pages, and the third record ends with its page.
+        for (info, length) in [
+            (0, PAGE - 48),
+            (0, 100),
+            (0, PAGE - 120),
+            (0, SEGMENT),
+            (XLOG_SWITCH, 24),
+            (0, 31),
+        ] {
+            let end = wal.append(info, length);
+            assert_eq!(end_of(&wal, 0), Some((1, end)));
+        }
+    }
+
+    #[test]
+    fn a_torn_record_ends_the_wal_unless_the_server_has_overwritten_it() {
+        let mut wal = Wal::default();
+        let (intact, previous) = (wal.append(0, 100), wal.previous);
+        let torn = wal.append(0, 2 * PAGE);
+        wal.bytes[PAGE + 100] ^= 1;
+        assert_eq!(end_of(&wal, 0), Some((1, intact)));
+        assert_eq!(end_of(&wal, torn), None, "the data files are ahead of the WAL");
+        wal.bytes.truncate(PAGE);
+        assert_eq!(end_of(&wal, 0), Some((1, intact)));
+        (wal.flags, wal.previous) = (FIRST_IS_OVERWRITE_CONTRECORD, previous);
+        let end = wal.append(0, 50);
+        assert_eq!(end_of(&wal, 0), Some((1, end)));
+        assert_eq!(end_of(&Wal::default(), 0), None, "no checkpoint");
+    }
+
+    #[test]
+    fn a_later_timeline_counts_only_if_its_wal_is_present() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut old = Wal::default();
+        let fork = old.append(0, 100);
+        let mut new = old.clone();
+        let tail = old.append(0, 5_000);
+        old.write(dir.path(), 1);
+        let history = |id| wal_files::history_path(dir.path(), TimelineId(id));
+        std::fs::write(history(4), TimelineHistory::OF_NOBODY).unwrap();
+        std::fs::write(history(5), format!("1\t{}\tpromoted\n", Lsn(fork))).unwrap();
+        assert_eq!(end_in(dir.path(), 0), Some((1, tail)));
+        let end = new.append(0, 60);
+        new.write(dir.path(), 5);
+        assert_eq!(end_in(dir.path(), 0), Some((5, end)));
+    }
+}

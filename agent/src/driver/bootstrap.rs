@@ -1,0 +1,49 @@
+//! Before the first epoch, reports where this node's WAL ends, so that the coordinator can compare data directories.
+
+use super::node::{Errand, Node, ServerSide};
+use super::node_loop::REPORT_FRESH;
+use super::perform::errand;
+use agent_core::cluster::ClusterState;
+use agent_core::pg::{Lsn, SystemId, WalScan};
+use agent_core::view::PgObservation;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const RESCAN_AFTER: Duration = Duration::from_secs(1);
+
+/// A scan describes the data directory only while its last checkpoint and its postmaster stay the same.
+pub(super) type ScanKey = (SystemId, Lsn, Option<i32>);
+
+/// The latest scan of the WAL, if another node has data too. Keeps scanning in the background.
+pub(super) fn wal_scan(
+    node: &Arc<Node>,
+    server: &ServerSide,
+    state: &ClusterState,
+    pg: &PgObservation,
+) -> Option<WalScan> {
+    if state.holder.is_some() || state.following.is_some() {
+        return None;
+    }
+    let key = pg
+        .control
+        .map(|it| (it.system_id, it.checkpoint, pg.postmaster_pid))?;
+    let peers = node.peers(node.clock.now(), REPORT_FRESH);
+    let mut others = peers.iter().filter_map(|report| report.pg.as_ref());
+    others.find(|other| other.control.is_some())?;
+    let (scanning, instance) = (node.clone(), server.instance.clone());
+    errand(node, Errand::ScanWal, async move {
+        let started = Instant::now();
+        let scan = match instance.scan_wal().await {
+            Ok(end) => WalScan::End(end),
+            Err(error) => WalScan::Failed {
+                error: error.to_string(),
+            },
+        };
+        scanning.desk().wal_scan = Some((key, scan));
+        // A blocked bootstrap must not keep the disk busy.
+        tokio::time::sleep(RESCAN_AFTER.max(started.elapsed() * 4)).await;
+        Ok(())
+    });
+    let latest = node.desk().wal_scan.clone();
+    latest.filter(|(of, _)| *of == key).map(|(_, scan)| scan)
+}
