@@ -12,6 +12,7 @@ mod keyboard;
 mod local_node;
 mod new_file;
 mod output;
+mod ownership;
 mod pg_tools;
 mod private_output;
 mod proof;

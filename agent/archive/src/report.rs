@@ -4,7 +4,7 @@ use super::{Archive, ready};
 use agent_core::time::WallTime;
 use agent_core::view::Recoverable;
 use agent_ports::wall_time::now;
-use repository::{Catalogue, Error, GapSearch, Inventory, readable_backups, windows};
+use repository::{Catalogue, Error, GapSearch, Inventory, Line, readable_backups, windows};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -13,11 +13,35 @@ use std::time::{Duration, Instant};
 const EVERY: Duration = Duration::from_secs(1);
 /// The same between two searches for gaps.
 const HOLES_EVERY: Duration = Duration::from_secs(60);
+/// The time between two attempts to open the repositories of an idle node.
+const KEYS_EVERY: Duration = Duration::from_secs(10);
 const BACKUPS_SHOWN: usize = 32;
 
 /// Reports for as long as the archive exists. A long listing is repeated less often, so its share of the time is bounded.
 pub(super) async fn run(archive: Weak<Archive>) {
-    tokio::join!(report_backlog(archive.clone()), report_gaps(archive));
+    tokio::join!(
+        report_backlog(archive.clone()),
+        report_keys(archive.clone()),
+        report_gaps(archive)
+    );
+}
+
+/// Opens the repositories even if there is nothing to archive. That records this node's key, or finds that it is wrong.
+async fn report_keys(archive: Weak<Archive>) {
+    while let Some(archive) = archive.upgrade() {
+        // Data that is about to be replaced must not create an incarnation.
+        let own = archive.source.identity().map(|(system_id, _)| system_id);
+        let mut pause = EVERY;
+        if let Some(system_id) = own.filter(|_| own == (archive.sight)().system_id) {
+            archive
+                .doors
+                .usable(&Line::new(&archive.config.cluster, system_id))
+                .await;
+            pause = KEYS_EVERY;
+        }
+        drop(archive);
+        tokio::time::sleep(pause).await;
+    }
 }
 
 async fn report_backlog(archive: Weak<Archive>) {
@@ -35,6 +59,7 @@ async fn report_backlog(archive: Weak<Archive>) {
                 report.quarantined = tally.quarantined;
                 report.damaged = tally.damaged;
                 report.given_up = tally.given_up;
+                report.lacks_key = archive.doors.lacks_key();
             });
         }
         drop(archive);

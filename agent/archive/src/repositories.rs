@@ -6,7 +6,7 @@ use super::known_ids::KnownIds;
 use super::sight::Sight;
 use agent_ports::wall_time::stamp;
 use futures::future::join_all;
-use repository::{Error, Line, Owner, Repository, RepositoryConfig, claim};
+use repository::{Error, Line, Owner, Repository, RepositoryConfig};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// How long a repository that could not be opened is left alone: the archiver asks every second.
 const REST: Duration = Duration::from_secs(5);
 /// How often it is looked whether an open one is still what was opened.
-const LOOK: Duration = Duration::from_secs(60);
+const LOOK: Duration = Duration::from_secs(20);
 /// How long whoever can do with the others waits for one to open; it goes on opening by itself.
 const SOON: Duration = Duration::from_secs(5);
 /// The same for whoever needs all of them.
@@ -32,6 +32,8 @@ struct Door {
     /// Somebody has waited in vain for it to open, and it is still opening.
     slow: AtomicBool,
     trouble: Mutex<Option<(Instant, String)>>,
+    /// The last attempt to open the repository failed because of the encryption key.
+    lacks_key: AtomicBool,
     looked: Mutex<Instant>,
 }
 
@@ -57,6 +59,7 @@ impl Doors {
                 open: Arc::default(),
                 slow: AtomicBool::new(false),
                 trouble: Mutex::default(),
+                lacks_key: AtomicBool::new(false),
                 looked: Mutex::new(Instant::now()),
             })
         });
@@ -116,6 +119,13 @@ impl Doors {
         opened.map(|opened| Ok(opened?.plain)).collect()
     }
 
+    /// Whether the current encryption key of a repository is missing on this node.
+    pub(super) fn lacks_key(&self) -> bool {
+        self.doors
+            .iter()
+            .any(|door| door.lacks_key.load(Ordering::Relaxed))
+    }
+
     /// Name, id where it is known, and trouble of each.
     pub(super) fn shown(&self) -> Vec<(String, String, String)> {
         // Why it cannot be told is the trouble of each, as soon as it is opened.
@@ -161,6 +171,7 @@ impl Door {
         let Ok(mut open) = tokio::time::timeout(patience, Arc::clone(&self.open).lock_owned()).await else {
             return Err(self.is_slow());
         };
+        open.take_if(|opened| opened.plain.was_rejected());
         if let Some(opened) = open.as_ref().filter(|opened| opened.line == *line) {
             self.slow.store(false, Ordering::Relaxed);
             self.look_again(opened);
@@ -184,6 +195,8 @@ impl Door {
                 .as_ref()
                 .err()
                 .map(|error| (Instant::now(), error.to_string()));
+            let lacks_key = matches!(opened, Err(Error::KeyRejected { .. } | Error::Key { .. }));
+            door.lacks_key.store(lacks_key, Ordering::Relaxed);
             door.slow.store(false, Ordering::Relaxed);
             if let Err(error) = &opened {
                 tracing::error!(repository = door.config.name, %error, "could not open repository; unarchived WAL remains in pg_wal");
@@ -218,7 +231,7 @@ impl Door {
                          repository"
                     );
                 }
-                Err(error @ Error::NotThisOne { .. }) => {
+                Err(error @ (Error::NotThisOne { .. } | Error::KeyRejected { .. })) => {
                     tracing::warn!(repository, %error, "reopening repository");
                     *door.open.lock().await = None;
                 }
@@ -260,7 +273,8 @@ async fn try_open(config: &RepositoryConfig, known: &Known, line: &Line) -> Resu
         cluster_id: (known.sight)().cluster_id,
         at_ms: i64::try_from(stamp().0).unwrap_or(i64::MAX),
     };
-    claim(&plain, line, &owner).await?;
+    plain.check_key(line).await?;
+    let plain = plain.owned_by(line, &owner).await?;
     let wal = plain.for_wal(line).await?;
     tracing::info!(repository = name, id = plain.id(), "opened repository");
     Ok(Opened {

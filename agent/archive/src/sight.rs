@@ -2,7 +2,7 @@
 
 use agent_core::cluster::ClusterState;
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::pg::{Lsn, TimelineId};
+use agent_core::pg::{Lsn, SystemId, TimelineId};
 
 const PACKED_BACKUP_LEVEL: u64 = 3;
 
@@ -12,6 +12,8 @@ pub struct Sight {
     pub epoch: u64,
     /// Tells this cluster's agents from others'.
     pub cluster_id: String,
+    /// The system identifier of the cluster's database, once it has one.
+    pub system_id: Option<SystemId>,
     /// The newest timeline that was reserved.
     pub timeline: TimelineId,
     /// Whether this node holds the newest epoch.
@@ -64,6 +66,7 @@ impl Sight {
                 .rfind(|event| event.kind == "backup-complete")
                 .map_or(0, |event| event.number),
             cluster_id: state.cluster_id.clone(),
+            system_id: state.system_id,
             timeline: state.timeline,
             holds,
             follows: holder.is_some() && !holds && pledge <= state.epoch && !state.fenced.contains_key(&me),

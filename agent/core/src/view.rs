@@ -304,6 +304,9 @@ pub struct ArchiveReport {
     /// Found by the same search as `missing_segments`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<Recoverable>,
+    /// The node does not have the current encryption key of a repository, so it cannot write to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_key: bool,
 }
 
 /// The latest period to which a backup can be recovered.

@@ -38,7 +38,7 @@ pub async fn adopt(config: &RepositoryConfig, id: Option<&str>) -> Result<(Strin
         );
         return Err(refused(&store, why));
     }
-    write(&store, id.map(str::to_owned), Vec::new()).await
+    write(&store, id.map(str::to_owned), Vec::new(), config.encrypts()).await
 }
 
 /// Begins a repository anew whose content is lost for good: whoever knew it by one of the ids `lost` goes on with it. One that was begun
@@ -47,10 +47,10 @@ pub async fn adopt(config: &RepositoryConfig, id: Option<&str>) -> Result<(Strin
 /// # Errors
 /// Something of the old one still lies there, or it cannot be written.
 pub async fn begin_anew(config: &RepositoryConfig, lost: &[String]) -> Result<(String, bool), Error> {
-    begin_anew_in(&Store::connect(config).await?, lost).await
+    begin_anew_in(&Store::connect(config).await?, lost, config.encrypts()).await
 }
 
-async fn begin_anew_in(store: &Store, lost: &[String]) -> Result<(String, bool), Error> {
+async fn begin_anew_in(store: &Store, lost: &[String], encrypted: bool) -> Result<(String, bool), Error> {
     for id in lost {
         check(store, id)?;
     }
@@ -63,7 +63,7 @@ async fn begin_anew_in(store: &Store, lost: &[String]) -> Result<(String, bool),
             );
             return Err(refused(store, why));
         }
-        return write(store, None, lost.to_vec()).await;
+        return write(store, None, lost.to_vec(), encrypted).await;
     };
     let more: Vec<&String> = lost
         .iter()
@@ -77,13 +77,19 @@ async fn begin_anew_in(store: &Store, lost: &[String]) -> Result<(String, bool),
     Ok((marker.id, true))
 }
 
-async fn write(store: &Store, id: Option<String>, in_place_of: Vec<String>) -> Result<(String, bool), Error> {
+async fn write(
+    store: &Store,
+    id: Option<String>,
+    in_place_of: Vec<String>,
+    encrypted: bool,
+) -> Result<(String, bool), Error> {
     let id = id.or_else(random_name);
     let id = id.ok_or_else(|| refused(store, "could not generate random bytes"))?;
     let marker = Marker {
         format: FORMAT,
         id: id.clone(),
         in_place_of,
+        encrypted,
     };
     store.create(MARKER, json(store, &marker)?).await?;
     match read_marker(store).await? {

@@ -1,5 +1,6 @@
 //! What can go wrong with a repository, and what to do about it.
 
+use crate::encryption::KeyProblem;
 use agent_core::units::Span;
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -75,6 +76,9 @@ pub enum Error {
     /// A key to encrypt with or to read with is not to be had.
     #[error("repository \"{repository}\": {why}")]
     Key { repository: String, why: String },
+    /// The writer does not have the current encryption key.
+    #[error("repository \"{repository}\": {problem}")]
+    KeyRejected { repository: String, problem: KeyProblem },
     /// A file on this machine.
     #[error("could not {action} {path}: {source}")]
     File {
@@ -133,6 +137,7 @@ impl Error {
             | Error::Damaged { repository, .. }
             | Error::Different { repository, .. }
             | Error::Config { repository, .. }
+            | Error::KeyRejected { repository, .. }
             | Error::Key { repository, .. } => Some(repository),
             Error::Refused { .. } | Error::File { .. } => None,
         }

@@ -257,6 +257,11 @@ impl Line {
         format!("{self}/successor")
     }
 
+    /// Identifies the current encryption key.
+    pub(crate) fn encryption(&self) -> String {
+        format!("{self}/encryption")
+    }
+
     pub(crate) fn owners(&self) -> String {
         format!("{self}/owners")
     }

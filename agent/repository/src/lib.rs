@@ -9,6 +9,7 @@
 //! | `config`, `bucket` | what an operator says of a repository |
 //! | `store`, `cloud`, `patience` | the object store behind deadlines: create if absent, read, list; stores that are reached by HTTP; directories that hang |
 //! | `envelope`, `codec`, `cipher`, `keys` | one object: header, compression, encryption |
+//! | `encryption`, `rekey` | the record of the current key, which every write is checked against; key rotation |
 //! | `layout` | the names of objects |
 //! | `repository` | one repository opened: objects by name, whole or not at all |
 //! | `wal_name`, `page_header` | what a file in `pg_wal` is, and whether it is what its name says |
@@ -27,7 +28,7 @@
 //! | `owner`, `succession` | which cluster archives into a line; which line replaced it |
 //! | `verify` | reading it all, and mending it from another repository |
 //! | `copy` | filling it from another repository |
-//! | `survey`, `adoption` | what lies there, and a change of keys; a lost marker, or all lost with it |
+//! | `survey`, `adoption` | what lies there; a lost marker, or all lost with it |
 //! | `recovery`, `read_ahead` | what a restored server may fetch, and what it must find |
 //!
 //! *Invariant:* an object is created once and never overwritten, unless it is damaged; only `expiry` deletes.
@@ -56,6 +57,9 @@ mod deaths_tests;
 mod dump;
 mod dump_folder;
 mod early_flush;
+mod encryption;
+#[cfg(test)]
+mod encryption_tests;
 mod envelope;
 mod error;
 mod evidence;
@@ -81,6 +85,7 @@ mod plan;
 mod read_ahead;
 mod recovery;
 mod recovery_setup;
+mod rekey;
 mod repository;
 mod retention;
 mod staging;
@@ -120,6 +125,7 @@ pub use control_file::ControlCheck;
 pub use copy::{Copied, LeftOut, copy};
 pub use dump::{Dump, DumpWriter, Format as DumpFormat, dumps, forget_dumps, read_dump};
 pub use dump_folder::{read_folder, write_folder};
+pub use encryption::KeyProblem;
 pub use envelope::{Header, Kind};
 pub use error::Error;
 pub use expiry::{Deleted, Expiry, Going, Leaving, PutOff, Sort, expire, expire_telling, marked};
@@ -130,17 +136,18 @@ pub use layout::Line;
 pub use listing::{GapSearch, inventory_for, inventory_for_all, inventory_from};
 pub use marks::{Pin, Proof, pin, pins, proofs, unpin};
 pub use over::is_interrupted;
-pub use owner::{Owner, claim, owner, take_over};
+pub use owner::{Owner, claim, foreign_owner, owner, take_over};
 pub use page_header::{SegmentFacts, check_segment, has_pages_of};
 pub use plan::{Plan, Target, Unplannable, Wish, plan};
 pub use read_ahead::ReadAhead;
 pub use recovery::{LastSegment, RecoveryOrder};
 pub use recovery_setup::RecoverySetup;
+pub use rekey::{Rekeyed, rekey, rekey_only};
 pub use repository::Repository;
 pub use retention::{Age, Doomed, Expired, Facts, Kept, Policy, Reason, Verdict, Window, decide, windows};
 pub use store::Listed;
 pub use succession::{predecessors, supersede};
-pub use survey::{Heap, LineSurvey, Rekeyed, Survey, rekey, survey};
+pub use survey::{Heap, LineSurvey, Survey, survey};
 pub use tablespaces::{Placed, Remap, Room, Tablespace, check as check_places, place, room, sizes};
 pub use take_up::take_up;
 pub use timestamp::{
@@ -149,7 +156,7 @@ pub use timestamp::{
 };
 pub use unpack::{Destination, Unpacked, restore, restore_into, restore_over};
 pub use unreliable::{Unreliable, unreliable};
-pub use verify::{Finding, Share, Verified, Wrong, mend, mend_segment, verify};
+pub use verify::{Finding, Share, Verified, Wrong, encrypt_in_place, mend, mend_segment, verify};
 pub use wal::{Fetched, Source, Stored, WalFileContent};
 pub use wal_check::{Damage, Fault};
 pub use wal_name::{Segment, WalName};

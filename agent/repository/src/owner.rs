@@ -6,7 +6,9 @@ use crate::error::Error;
 use crate::layout::Line;
 use crate::repository::Repository;
 use crate::store::Created;
+use crate::succession::successors;
 use serde::{Deserialize, Serialize};
+use std::sync::atomic::Ordering;
 
 /// A cluster of agents that writes into a line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +46,59 @@ pub async fn claim(repository: &Repository, line: &Line, claims: &Owner) -> Resu
     match owner(repository, line).await? {
         Some((_, found)) => judge(repository, line, claims, &found),
         None => Err(repository.damaged(&line.owner(1), "object is missing after a successful write")),
+    }
+}
+
+/// The cluster that owns `line`, unless it is one of `cluster_ids` or one of them replaced it in a major upgrade.
+///
+/// # Errors
+/// The store does not answer, or a record is damaged.
+pub async fn foreign_owner(
+    repository: &Repository,
+    line: &Line,
+    cluster_ids: &[String],
+) -> Result<Option<String>, Error> {
+    let found = owner(repository, line).await?.map(|(_, it)| it.cluster_id);
+    let Some(found) = found.filter(|id| !cluster_ids.contains(id)) else {
+        return Ok(None);
+    };
+    for successor in successors(repository, line).await? {
+        let later = owner(repository, &successor).await?;
+        if later.is_some_and(|(_, it)| cluster_ids.contains(&it.cluster_id)) {
+            return Ok(None);
+        }
+    }
+    Ok(Some(found))
+}
+
+impl Repository {
+    /// Claims `line`. The returned repository stops writing and deleting when another cluster takes it over.
+    ///
+    /// # Errors
+    /// As [`claim`].
+    pub async fn owned_by(&self, line: &Line, claims: &Owner) -> Result<Repository, Error> {
+        claim(self, line, claims).await?;
+        let found = owner(self, line).await?;
+        let (number, found) = found.ok_or_else(|| self.forgetful(&line.owner(1)))?;
+        judge(self, line, claims, &found)?;
+        let mut owned = self.clone();
+        owned.claimed = Some((line.clone(), number));
+        Ok(owned)
+    }
+
+    /// Fails if the claimed incarnation has a newer owner record.
+    pub(crate) async fn check_owner(&self) -> Result<(), Error> {
+        let Some((line, number)) = &self.claimed else {
+            return Ok(());
+        };
+        if self.store.get(&line.owner(number + 1)).await?.is_none() {
+            return Ok(());
+        }
+        self.rejected.store(true, Ordering::Relaxed);
+        Err(Error::NotThisOne {
+            repository: self.name().to_owned(),
+            why: format!("another cluster has taken over incarnation \"{line}\"; see \"pgctl repo inspect\""),
+        })
     }
 }
 

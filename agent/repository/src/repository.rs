@@ -12,6 +12,7 @@ use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The version of the layout.
@@ -29,6 +30,9 @@ pub(crate) struct Marker {
     /// Repositories that are lost for good, whose users go on with this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub in_place_of: Vec<String>,
+    /// The repository was initialized with a key, so new clusters need one too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 }
 
 /// A repository; cheap to clone.
@@ -39,6 +43,10 @@ pub struct Repository {
     operators_key: Option<Secret>,
     id: Arc<str>,
     data_keys: Arc<Mutex<BTreeMap<String, Secret>>>,
+    /// The incarnation that this writer has claimed, and the number of its owner record.
+    pub(crate) claimed: Option<(Line, u64)>,
+    /// See [`Repository::was_rejected`].
+    pub(crate) rejected: Arc<AtomicBool>,
 }
 
 impl Repository {
@@ -81,7 +89,7 @@ impl Repository {
                         config.name
                     )));
                 }
-                None => begin(&store).await?,
+                None => begin(&store, config).await?,
             },
         };
         if let Some(known) = known
@@ -116,7 +124,7 @@ impl Repository {
         let store = Store::over(&config.name, inner);
         let marker = match read_marker(&store).await? {
             Some(marker) => marker,
-            None => begin(&store).await?,
+            None => begin(&store, config).await?,
         };
         Repository::with(config, store, marker).await
     }
@@ -143,6 +151,8 @@ impl Repository {
             operators_key,
             id: marker.id.into(),
             data_keys: Arc::default(),
+            claimed: None,
+            rejected: Arc::default(),
         })
     }
 
@@ -170,13 +180,26 @@ impl Repository {
             .collect())
     }
 
+    /// The incarnations of all clusters.
+    ///
+    /// # Errors
+    /// The store does not list.
+    pub async fn all_lines(&self) -> Result<Vec<Line>, Error> {
+        crate::rekey::all_lines(&self.store).await
+    }
+
+    pub(crate) fn key_id(&self) -> Option<String> {
+        self.operators_key.as_ref().map(Secret::id)
+    }
+
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<Listed>, Error> {
         self.store.list(prefix).await
     }
 
-    /// A data key of that name, made now, with which [`Repository::create`] encrypts from here on. Does nothing where
-    /// there is no operator's key.
+    /// A data key of that name, made now, with which [`Repository::create`] encrypts from here on. Fails without
+    /// the current key, and does nothing in an unencrypted repository.
     pub(crate) async fn encrypting(&self, line: &Line, name: &str) -> Result<Repository, Error> {
+        Box::pin(self.record_key(line)).await?;
         let Some(operators) = &self.operators_key else {
             return Ok(self.clone());
         };
@@ -201,12 +224,13 @@ impl Repository {
     /// it nobody can read what was written. Gives whether it was gone; then it is there again, and nothing is lost.
     ///
     /// # Errors
-    /// [`Error::NotThisOne`] if it is empty, or another one; or the store does not answer.
+    /// [`Error::NotThisOne`] if it is empty, another one or taken over; [`Error::KeyRejected`]; or the store does not answer.
     pub async fn keep_data_key(&self, line: &Line) -> Result<bool, Error> {
         match read_marker(&self.store).await? {
             Some(marker) if marker.id == *self.id => {}
             _ => return Err(self.not_ours()),
         }
+        tokio::try_join!(self.check_owner(), self.check_current_key(line, true))?;
         let (Some(operators), Some((name, data))) = (&self.operators_key, &self.packing.key) else {
             return Ok(false);
         };
@@ -249,6 +273,7 @@ impl Repository {
     ) -> Result<(Created, u64), Error> {
         let object = self.sealed(kind, name, about, content, known).await?;
         let bytes = object.len() as u64;
+        self.check_write(&key, &object).await?;
         let created = self.store.create(&key, object).await?;
         Ok((created, bytes))
     }
@@ -265,6 +290,7 @@ impl Repository {
     ) -> Result<u64, Error> {
         let object = self.sealed(kind, name, about, content, None).await?;
         let bytes = object.len() as u64;
+        self.check_write(key, &object).await?;
         self.store.replace(key, object).await?;
         Ok(bytes)
     }
@@ -349,6 +375,7 @@ impl Repository {
 
     /// [`Repository::create_own`] of the result of [`Repository::sealed`].
     pub(crate) async fn create_sealed(&self, key: &str, object: Bytes, hash: &str) -> Result<(), Error> {
+        self.check_write(key, &object).await?;
         self.store.create(key, object).await?;
         match self.header(key).await {
             Ok(header) if header.hash == hash => Ok(()),
@@ -413,6 +440,7 @@ impl Repository {
 
     /// Deletes an object; that it is gone already is as good.
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Error> {
+        self.check_owner().await?;
         self.store.delete(key).await
     }
 
@@ -513,7 +541,7 @@ pub(crate) async fn read_marker(store: &Store) -> Result<Option<Marker>, Error> 
 }
 
 /// Makes a repository of an empty place; of several that try, one does.
-async fn begin(store: &Store) -> Result<Marker, Error> {
+async fn begin(store: &Store, config: &RepositoryConfig) -> Result<Marker, Error> {
     let no = |why: String| Error::NotThisOne {
         repository: store.name.to_string(),
         why,
@@ -523,6 +551,7 @@ async fn begin(store: &Store) -> Result<Marker, Error> {
         format: FORMAT,
         id,
         in_place_of: Vec::new(),
+        encrypted: config.encrypts(),
     };
     let json = serde_json::to_vec(&marker).map_err(|error| no(error.to_string()))?;
     store.create(MARKER, Bytes::from(json)).await?;

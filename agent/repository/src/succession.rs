@@ -6,6 +6,7 @@ use crate::error::Error;
 use crate::inventory::Inventory;
 use crate::layout::Line;
 use crate::listing::inventory_for;
+use crate::owner::owner;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
@@ -35,16 +36,34 @@ pub async fn supersede(repository: &Repository, old: &Line, new: &Line, at_ms: i
         .map(drop)
 }
 
+/// The record of `line`, unless a third cluster has taken `line` over since, as after a restore of the old version.
+async fn successor(repository: &Repository, line: &Line) -> Result<Option<Successor>, Error> {
+    let record = match repository.read_json::<Successor>(&line.successor()).await {
+        Err(error) if error.is_missing() => return Ok(None),
+        record => record?,
+    };
+    let Some((_, later)) = owner(repository, line)
+        .await?
+        .filter(|(_, it)| it.at_ms > record.at_ms)
+    else {
+        return Ok(Some(record));
+    };
+    let next = owner(repository, &Line::of_parts(&record.cluster, &record.incarnation)).await?;
+    Ok(next
+        .is_some_and(|(_, it)| it.cluster_id == later.cluster_id)
+        .then_some(record))
+}
+
 /// The incarnations that replaced `line`, oldest first.
-async fn successors(repository: &Repository, line: &Line) -> Result<Vec<Line>, Error> {
+pub(crate) async fn successors(repository: &Repository, line: &Line) -> Result<Vec<Line>, Error> {
     let mut found: Vec<Line> = Vec::new();
     loop {
-        let key = found.last().unwrap_or(line).successor();
-        let next = match repository.read_json::<Successor>(&key).await {
-            Ok(next) => Line::of_parts(&next.cluster, &next.incarnation),
-            Err(error) if error.is_missing() => return Ok(found),
-            Err(error) => return Err(error),
+        let last = found.last().unwrap_or(line);
+        let key = last.successor();
+        let Some(next) = successor(repository, last).await? else {
+            return Ok(found);
         };
+        let next = Line::of_parts(&next.cluster, &next.incarnation);
         if next == *line || found.contains(&next) {
             return Err(repository.damaged(&key, "incarnation is its own successor"));
         }
@@ -80,11 +99,10 @@ pub(crate) async fn later_backups(
     wal: &Inventory,
 ) -> Result<Vec<Catalogue>, Error> {
     let mut found = Vec::new();
-    let ended_ms = match repository.read_json::<Successor>(&line.successor()).await {
-        Ok(successor) => successor.at_ms.saturating_add(LAST_WRITES_MS),
-        Err(error) if error.is_missing() => return Ok(found),
-        Err(error) => return Err(error),
+    let Some(record) = successor(repository, line).await? else {
+        return Ok(found);
     };
+    let ended_ms = record.at_ms.saturating_add(LAST_WRITES_MS);
     if wal.written_ms.values().any(|written| *written > ended_ms) {
         return Ok(found);
     }
@@ -129,5 +147,34 @@ mod tests {
         }
         let found = predecessors(&repository, &lines[2]).await.expect("lists");
         assert_eq!(found, [lines[1].clone(), lines[0].clone()]);
+    }
+
+    #[tokio::test]
+    async fn a_predecessor_that_another_cluster_took_over_no_longer_belongs_to_the_successor() {
+        use crate::owner::{Owner, foreign_owner, take_over};
+        let repository = Repository::over(Arc::new(InMemory::new())).await.expect("opens");
+        let (old, new) = (Line::of_parts("db", "1"), Line::of_parts("db", "2"));
+        let assign = async |line: &Line, id: &str, at_ms| {
+            let cluster_id = id.to_owned();
+            take_over(&repository, line, &Owner { cluster_id, at_ms })
+                .await
+                .expect("is stored");
+        };
+        let view_of = async |id: &str| {
+            let foreign = foreign_owner(&repository, &old, &[id.to_owned()]).await;
+            (
+                foreign.expect("reads"),
+                predecessors(&repository, &new).await.expect("lists").len(),
+            )
+        };
+        assign(&old, "v15", 1).await;
+        assign(&new, "v18", 2).await;
+        supersede(&repository, &old, &new, 3).await.expect("is stored");
+        assert_eq!(view_of("v18").await, (None, 1));
+        assert_eq!(view_of("staging").await, (Some("v15".to_owned()), 1));
+        assign(&old, "restored", 4).await;
+        assert_eq!(view_of("v18").await, (Some("restored".to_owned()), 0));
+        assign(&new, "restored", 5).await;
+        assert_eq!(view_of("restored").await, (None, 1));
     }
 }

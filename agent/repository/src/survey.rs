@@ -1,15 +1,14 @@
-//! What lies in a repository, for whoever finds one; and a change of its keys.
+//! What lies in a repository, for whoever finds one.
 
 use crate::ballast::BALLAST;
-use crate::cipher::Secret;
 use crate::config::{Place, RepositoryConfig};
-use crate::envelope::{self, Kind};
+use crate::encryption::{read_plain, recorded_key};
 use crate::error::Error;
 use crate::keys::{self, WrappedKey};
-use crate::layout::MARKER;
+use crate::layout::{Line, MARKER};
+use crate::owner::Owner;
 use crate::repository::read_marker;
 use crate::store::{Listed, Store};
-use bytes::Bytes;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,6 +39,10 @@ pub struct LineSurvey {
     pub heaps: BTreeMap<String, Heap>,
     /// Of each operator's key, by its name, how many data keys it opens.
     pub keys: BTreeMap<String, u64>,
+    /// The ID of the current encryption key, if it is recorded.
+    pub current_key: Option<String>,
+    /// The ID of the owning cluster.
+    pub owner: Option<String>,
     /// By the store's clock, ms since 1970.
     pub oldest_ms: Option<i64>,
     pub newest_ms: Option<i64>,
@@ -96,7 +99,7 @@ pub async fn survey(config: &RepositoryConfig) -> Result<Survey, Error> {
     for listed in store.list("").await? {
         let words: Vec<&str> = listed.key.split('/').collect();
         let (cluster, incarnation, folder) = match words.as_slice() {
-            [MARKER] | ["probe" | BALLAST, _] => continue,
+            [MARKER] | ["probe" | BALLAST, _] | [_, _, "encryption" | "successor"] => continue,
             [cluster, incarnation, folder, _, ..] => (*cluster, *incarnation, *folder),
             _ => ("", "", ""),
         };
@@ -117,25 +120,27 @@ pub async fn survey(config: &RepositoryConfig) -> Result<Survey, Error> {
         let at = listed.modified_ms;
         line.oldest_ms = Some(line.oldest_ms.unwrap_or(at).min(at));
         line.newest_ms = Some(line.newest_ms.unwrap_or(at).max(at));
+        // The listing is sorted, so the current owner comes last.
+        if folder == "owners" {
+            let owner = read_plain::<Owner>(&store, &listed.key).await?;
+            line.owner = Some(owner.map_or_else(|| "damaged".to_owned(), |it| it.cluster_id));
+        }
         if folder == "keys" {
-            let by = wrapped_key(&store, &listed.key)
+            let by = read_plain::<WrappedKey>(&store, &listed.key)
                 .await?
                 .map_or_else(|| "damaged".to_owned(), |key| key.by);
             *line.keys.entry(by).or_default() += 1;
         }
     }
     survey.lines = lines.into_values().collect();
+    for line in &mut survey.lines {
+        line.current_key = recorded_key(&store, &Line::of_parts(&line.cluster, &line.incarnation)).await?;
+    }
     if let Ok(Place::Directory(path)) = config.place() {
         temporary(path, &mut survey.temporary);
         survey.temporary.sort();
     }
     Ok(survey)
-}
-
-async fn wrapped_key(store: &Store, key: &str) -> Result<Option<WrappedKey>, Error> {
-    let object = store.get(key).await?;
-    let opened = object.and_then(|object| envelope::open(&object, None).ok());
-    Ok(opened.and_then(|(_, json)| serde_json::from_slice(&json).ok()))
 }
 
 /// Files that the store writes before it gives them their names: `name#1`.
@@ -151,75 +156,4 @@ fn temporary(folder: &Path, found: &mut Vec<PathBuf>) {
             found.push(path);
         }
     }
-}
-
-/// What a change of keys has done.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct Rekeyed {
-    /// Data keys that the new key opens from now on.
-    pub changed: u64,
-    /// Those that it opened already.
-    pub already: u64,
-}
-
-/// Has the key of `config` open every data key that `old` opened. No data is written again. May be broken off and repeated:
-/// each data key is opened by the one or by the other at any moment. `progress` is told how many were looked at.
-///
-/// # Errors
-/// `config` names no key, a data key is opened by neither, or it cannot be written. Those before it are changed.
-pub async fn rekey(
-    config: &RepositoryConfig,
-    old: &Secret,
-    progress: impl FnMut(Rekeyed),
-) -> Result<Rekeyed, Error> {
-    rekey_in(&Store::connect(config).await?, config, old, progress).await
-}
-
-pub(crate) async fn rekey_in(
-    store: &Store,
-    config: &RepositoryConfig,
-    old: &Secret,
-    mut progress: impl FnMut(Rekeyed),
-) -> Result<Rekeyed, Error> {
-    let no = |why: String| Error::Key {
-        repository: config.name.clone(),
-        why,
-    };
-    let new = keys::operators(config).await.map_err(no)?.ok_or_else(|| {
-        no("no encryption key is configured; set the new key in the configuration".to_owned())
-    })?;
-    let mut done = Rekeyed::default();
-    for listed in store.list("").await? {
-        let words: Vec<&str> = listed.key.split('/').collect();
-        let [_, _, "keys", name] = words.as_slice() else {
-            continue;
-        };
-        progress(done);
-        let wrapped = wrapped_key(store, &listed.key).await?.ok_or_else(|| {
-            no(format!(
-                "data key \"{}\" is damaged: objects encrypted with it cannot be read",
-                listed.key
-            ))
-        })?;
-        if new.unwrap_key(&wrapped.wrapped, name).is_some() {
-            done.already += 1;
-            continue;
-        }
-        let data = old.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
-            no(format!(
-                "data key \"{}\" is encrypted with key {}, which is neither the new key {} nor the old key \
-                 {}",
-                listed.key,
-                wrapped.by,
-                new.id(),
-                old.id()
-            ))
-        })?;
-        let json = keys::wrap(&new, &data, name).map_err(no)?;
-        let plain = envelope::Packing::plain();
-        let object = envelope::seal(Kind::Key, name, BTreeMap::new(), &json, None, &plain).map_err(no)?;
-        store.replace(&listed.key, Bytes::from(object)).await?;
-        done.changed += 1;
-    }
-    Ok(done)
 }

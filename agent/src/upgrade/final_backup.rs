@@ -6,7 +6,7 @@ use super::primary::{connect, new_cluster};
 use agent_core::cluster::{NO_BACKUP, UpgradeOrder};
 use proto::archive::CreateBackupRequest;
 use proto::archive::archive_client::ArchiveClient;
-use repository::{Line, Repository, RepositoryConfig, readable_backups, supersede, verify};
+use repository::{Line, Repository, RepositoryConfig, foreign_owner, readable_backups, supersede, verify};
 use std::time::Duration;
 
 const RECORD_WITHIN: Duration = Duration::from_secs(30);
@@ -46,10 +46,18 @@ impl Job<'_> {
         let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
         let new = Line::of_parts(&cluster.name, &cluster.system_id);
         let now_ms = agent_ports::wall_time::stamp().0.cast_signed();
+        let cluster_ids = [self.state.cluster_id.clone()];
         let work = on_own_thread(async move {
             let mut result = Ok(());
             for config in &repositories {
-                let record = async { supersede(&Repository::open(config).await?, &old, &new, now_ms).await };
+                let record = async {
+                    let repository = Repository::open(config).await?;
+                    // A clone must not subject the backups of its source to its own retention policy.
+                    match foreign_owner(&repository, &old, &cluster_ids).await? {
+                        None => supersede(&repository, &old, &new, now_ms).await,
+                        Some(_) => Ok(()),
+                    }
+                };
                 result = record.await.map_err(|error| error.to_string()).and(result);
             }
             result

@@ -45,7 +45,8 @@ pub fn put(place: &Place, number: u64) {
                 now: String::new(),
                 diverged: false,
             };
-            repository.put_wal(&file, &source).await.expect("is put");
+            let archiver = repository.for_wal(&source.line).await.expect("has the key");
+            archiver.put_wal(&file, &source).await.expect("is put");
         }
     });
 }

@@ -73,9 +73,9 @@ Examples:
     },
     /// Rotate the repository encryption key without rewriting data
     ///
-    /// Run this command with a copy of the configuration that contains the new key. Install the new key on all nodes
-    /// and restart their agents. Then run the command again to cover objects written in the meantime. It is safe to
-    /// interrupt and repeat.
+    /// Run this command with a copy of the configuration that contains the new key. Then install the new key on all
+    /// nodes, which keep their WAL until they have it. Other clusters in the repository keep their key, unless the
+    /// host has no cluster and none is named. It is safe to interrupt and repeat.
     #[command(
         after_help = "Examples:\n  pgctl repo rekey --config new.toml --old-key-file /etc/pgctl/old.key"
     )]

@@ -2,6 +2,7 @@
 //!
 //! Both check everything before they keep a file, and can be repeated at any point.
 
+mod encryption;
 mod machine;
 mod network;
 mod node_file;
@@ -16,6 +17,7 @@ use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
 use node_file::NodeFile;
 use proto::control::{AddMemberRequest, Cluster, JoinRequest, Member};
+use repository::Line;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -101,6 +103,9 @@ struct NodeOptions {
     /// Backup repository: a directory that all nodes share, or s3://BUCKET/PREFIX with the AWS_* environment variables
     #[arg(long, value_name = "LOCATION")]
     repository: Option<String>,
+    /// File with the key that encrypts the repository: 64 hexadecimal digits, the same on every node
+    #[arg(long, value_name = "FILE", requires = "repository")]
+    repository_key_file: Option<PathBuf>,
     /// Network from which clients may connect with TLS and a password, or "none" (repeatable) [default: this machine's
     /// subnets; none for an existing database]
     #[arg(long, value_name = "CIDR")]
@@ -142,6 +147,9 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
             let secret = new_secret_file(config, &secret.line())?;
             let file = NodeFile::new(config, node, cluster_name, machine::address(node, None)?, None)?;
             network::check_ports(&file, None).await?;
+            // A new database has no system identifier yet.
+            let incarnation = file.system_id().map_or("new".to_owned(), |id| id.to_string());
+            encryption::check(&file.repositories()?, &Line::of_parts(cluster_name, &incarnation)).await?;
             file.install()?;
             secret.map(NewFile::finish).transpose()?;
             file
@@ -169,6 +177,18 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
                 " --preserve-env={}",
                 node_file::S3_VARIABLES.map(|(_, name)| name).join(",")
             );
+        }
+    }
+    if let Some(first) = file.repositories()?.first().filter(|it| it.encrypts()) {
+        match &first.key_file {
+            Some(path) => eprintln!(
+                "The repository is encrypted. Copy \"{}\" to each other data node before it joins.",
+                path.display()
+            ),
+            None => eprintln!(
+                "The repository is encrypted. Store its key in a file on each other data node, and add {} FILE.",
+                encryption::OPTION
+            ),
         }
     }
     if file.could_bootstrap_alone()? {
@@ -221,6 +241,9 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     if is_new {
         network::check_ports(&file, Some((&session, &cluster))).await?;
     }
+    let incarnation = Some(cluster.system_id.as_str()).filter(|id| !id.is_empty());
+    let line = Line::of_parts(&cluster.name, incarnation.unwrap_or("new"));
+    encryption::check(&file.repositories()?, &line).await?;
     file.list_members(&cluster)?;
     file.install()?;
     if file.could_bootstrap_alone()? {

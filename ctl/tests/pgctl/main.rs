@@ -2,6 +2,7 @@
 
 mod agent;
 mod lint;
+mod ownership;
 mod repositories;
 
 use agent::*;

@@ -215,6 +215,10 @@ impl Cluster<'_> {
                 is_archived && member.kind == MemberKind::Data && report.archive.is_none(),
                 "has no backup repository",
             );
+            warn(
+                report.archive.as_ref().is_some_and(|archive| archive.lacks_key),
+                "cannot archive without the repository's current encryption key (set key_file on that node; see pgctl wal status)",
+            );
             let waiting = report
                 .archive
                 .as_ref()

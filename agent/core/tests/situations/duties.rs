@@ -327,6 +327,21 @@ fn the_beginning_is_put_off_within_the_window_and_by_no_more() {
 }
 
 #[test]
+fn a_node_without_the_encryption_key_is_reported_and_gets_no_backup() {
+    let state = scheduled(|_| ());
+    let mut reports = reports();
+    assert_eq!(claim(&seen(&state, reports.clone(), after(MINUTE))).node, N2);
+    reports[1].archive = Some(ArchiveReport {
+        lacks_key: true,
+        ..ArchiveReport::default()
+    });
+    let safety = agent_core::health::assess(&state, |node| reports.iter().find(|it| it.node == node));
+    let about_key = safety.warnings.iter().filter(|it| it.contains("encryption key"));
+    assert_eq!(about_key.count(), 1, "{safety:?}");
+    assert_eq!(claim(&seen(&state, reports, after(MINUTE))).node, N3);
+}
+
+#[test]
 fn an_agent_that_was_restarted_has_forgotten_its_work() {
     let state = scheduled(|_| ());
     let duty = claim(&seen(&state, reports(), after(MINUTE)));

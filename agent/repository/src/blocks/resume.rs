@@ -113,11 +113,12 @@ async fn resumable(
     }))
 }
 
-/// `None` unless every repository has the complete object, with the same content.
+/// `None` unless every repository has the complete object, with the same content and under its current key.
 async fn common_header(repositories: &[Repository], key: &str) -> Result<Option<Header>, Error> {
     let mut common: Option<Header> = None;
     for repository in repositories {
         match repository.header(key).await {
+            Ok(header) if !repository.can_reuse(key, &header).await? => return Ok(None),
             Ok(header) if common.as_ref().is_none_or(|other| other.hash == header.hash) => {
                 common = Some(header)
             }

@@ -160,7 +160,8 @@ fn source(node: &str) -> Source {
 }
 
 async fn put(repository: &Repository, file: &WalFileContent, node: &str) -> Result<(), Error> {
-    repository.put_wal(file, &source(node)).await.map(drop)
+    let archiver = repository.for_wal(&line()).await?;
+    archiver.put_wal(file, &source(node)).await.map(drop)
 }
 
 /// What a server would send: a data directory whose recovery needs the segments 4 and 5.

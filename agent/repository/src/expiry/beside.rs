@@ -328,8 +328,12 @@ mod tests {
         ] {
             let name = format!("{id}-{suffix}");
             let key = line().key(&name);
+            let object = repository
+                .sealed(Kind::Key, &name, BTreeMap::new(), b"{}", None)
+                .await;
             repository
-                .create(key, Kind::Key, &name, BTreeMap::new(), b"{}".to_vec())
+                .store
+                .create(&key, object.expect("is sealed"))
                 .await
                 .expect("is created");
         }

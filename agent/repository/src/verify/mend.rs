@@ -42,14 +42,7 @@ pub async fn mend(
             if !fits(repository, line, &finding.key, &header, &content).await {
                 continue;
             }
-            let key_name = kind.data_key();
-            if !writers.contains_key(key_name) {
-                let writer = repository.encrypting(line, key_name).await?;
-                writers.insert(key_name.to_owned(), writer);
-            }
-            let Some(writer) = writers.get(key_name) else {
-                continue;
-            };
+            let writer = writer_for(repository, line, kind.data_key(), &mut writers).await?;
             if finding.wrong == Wrong::Missing {
                 // Somebody may have brought it meanwhile.
                 let (key, name) = (finding.key.clone(), header.name.clone());
@@ -58,7 +51,9 @@ pub async fn mend(
                     .await?;
             } else {
                 if let Some(object) = repository.store.get(&finding.key).await? {
-                    set_aside(repository, line, "verify", &finding.key, object).await?;
+                    // The damaged object may be unencrypted, and its copy outlives the backup's data key.
+                    let encrypting = writer_for(repository, line, "wal", &mut writers).await?;
+                    set_aside(&encrypting, line, "verify", &finding.key, object).await?;
                 }
                 writer
                     .put_in_place(&finding.key, header.kind, &header.name, header.about, content)
@@ -72,6 +67,21 @@ pub async fn mend(
         }
     }
     Ok(mended)
+}
+
+/// The repository with a data key of that name, which is created on first use.
+pub(super) async fn writer_for(
+    repository: &Repository,
+    line: &Line,
+    name: &str,
+    writers: &mut BTreeMap<String, Repository>,
+) -> Result<Repository, Error> {
+    if let Some(writer) = writers.get(name) {
+        return Ok(writer.clone());
+    }
+    let writer = repository.encrypting(line, name).await?;
+    writers.insert(name.to_owned(), writer.clone());
+    Ok(writer)
 }
 
 /// Mends one segment that whoever fetched it found damaged or missing; whether it was mended. One that is only not there yet,

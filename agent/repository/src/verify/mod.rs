@@ -9,15 +9,18 @@
 //! |---|---|
 //! | `files`, `pages` | what is in a base backup's archive |
 //! | `mend` | a damaged object is replaced by what another repository has |
+//! | `plaintext` | unencrypted objects in an encrypted repository |
 
 #[cfg(test)]
 mod damage_tests;
 mod files;
 mod mend;
 mod pages;
+mod plaintext;
 mod reading;
 
 pub use mend::{mend, mend_segment};
+pub use plaintext::encrypt_in_place;
 
 use crate::catalogue::{Catalogue, chain};
 use crate::error::Error;
@@ -69,6 +72,8 @@ pub enum Wrong {
     Unsound,
     /// It could not be read: no key, or the store did not give it.
     Unreadable,
+    /// The object is intact, but can be read without the key of an encrypted repository.
+    Unencrypted,
 }
 
 impl fmt::Display for Wrong {
@@ -79,6 +84,7 @@ impl fmt::Display for Wrong {
             Wrong::Misnamed => "misnamed",
             Wrong::Unsound => "unsound",
             Wrong::Unreadable => "unreadable",
+            Wrong::Unencrypted => "unencrypted",
         })
     }
 }
@@ -192,7 +198,9 @@ pub async fn verify(
     };
     // A share has single parts; only of a whole archive the files can be told.
     let whole: &[&Catalogue] = if share.is_none() { &wanted } else { &[] };
-    Ok(reading.read(&chosen, whole).await)
+    let mut verified = reading.read(&chosen, whole).await;
+    plaintext::find(repository, line, &chosen, &mut verified.findings).await?;
+    Ok(verified)
 }
 
 /// One of each object: it may be found more than once.

@@ -70,7 +70,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
     };
     let mut done = Vec::new();
-    for opened in args.which.open_each().await? {
+    let repositories = match args.preview {
+        true => args.which.open_each().await?,
+        false => args.which.open_each_to_change().await?,
+    };
+    for opened in repositories {
         let Some(policy) = policy(args, &opened)? else {
             eprintln!(
                 "skipping repository \"{}\": no retention policy",

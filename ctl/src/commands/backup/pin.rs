@@ -63,7 +63,7 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     };
     let mut pinned = Vec::new();
     let mut errors = Vec::new();
-    for opened in args.which.open_each().await? {
+    for opened in args.which.open_each_to_change().await? {
         match set(&opened.repository, &opened.line, &mine).await {
             Ok(()) => pinned.push(Pinned {
                 repository: opened.config.name,
@@ -115,7 +115,7 @@ fn check_complete(errors: &[Error]) -> Result<(), Failure> {
 
 pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
     let mut done = Vec::new();
-    for opened in args.which.open_each().await? {
+    for opened in args.which.open_each_to_change().await? {
         let taken_off = take(&opened.repository, &opened.line, &args.id, args.hold)
             .await
             .map_err(refused)?;

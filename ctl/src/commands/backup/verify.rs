@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
 use crate::repositories::{Opened, Which, refused};
 use crate::wall_time::now_ms;
-use repository::{Repository, Share, Verified, mend, verify};
+use repository::{Repository, Share, Verified, Wrong, encrypt_in_place, mend, verify};
 use serde::Serialize;
 
 const DAY_MS: i64 = 86_400_000;
@@ -17,7 +17,7 @@ pub struct Args {
     /// Verify a sample that rotates daily; 5% covers the repository in 20 days
     #[arg(long, value_name = "PERCENT", value_parser = percent, conflicts_with = "id")]
     share: Option<f64>,
-    /// Repair damaged or missing objects from another configured repository; damaged copies are set aside
+    /// Repair damaged or missing objects from another configured repository, and encrypt unencrypted ones
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
@@ -45,7 +45,10 @@ fn percent(text: &str) -> Result<f64, String> {
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let round = u64::try_from(now_ms() / DAY_MS).unwrap_or(0);
     let share = args.share.map(|part| Share { part, round });
-    let opened = args.which.open_each().await?;
+    let opened = match args.repair {
+        true => args.which.open_each_to_change().await?,
+        false => args.which.open_each().await?,
+    };
     let sources = sources(args, &opened).await?;
     let mut done = Vec::new();
     for one in &opened {
@@ -58,6 +61,9 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         drop(meter);
         if args.repair {
             mend(&one.repository, &one.line, &sources, &mut verified.findings)
+                .await
+                .map_err(refused)?;
+            encrypt_in_place(&one.repository, &one.line, &mut verified.findings)
                 .await
                 .map_err(refused)?;
         }
@@ -76,9 +82,20 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         }
     }
     let all = done.iter().flat_map(|one| &one.verified.findings);
-    let left = all.filter(|finding| finding.mended_from.is_none()).count();
-    if left == 0 {
+    let (unencrypted, damaged): (Vec<_>, Vec<_>) = all
+        .filter(|finding| finding.mended_from.is_none())
+        .partition(|finding| finding.wrong == Wrong::Unencrypted);
+    let (unencrypted, left) = (unencrypted.len(), damaged.len());
+    if left == 0 && unencrypted == 0 {
         return Ok(());
+    }
+    if left == 0 {
+        return Err(Failure::Refused {
+            id: "unencrypted".to_owned(),
+            message: format!("{unencrypted} objects in an encrypted repository are readable without the key"),
+            next: "Configure the key on every node, then encrypt the objects with `pgctl backup verify --repair`."
+                .to_owned(),
+        });
     }
     Err(Failure::Refused {
         id: "damaged".to_owned(),
@@ -136,7 +153,10 @@ fn print(done: &Done) -> Result<(), Failure> {
         let mended = finding
             .mended_from
             .as_ref()
-            .map(|from| format!("; REPAIRED from {from}"))
+            .map(|from| match finding.wrong {
+                Wrong::Unencrypted => "; now ENCRYPTED".to_owned(),
+                _ => format!("; REPAIRED from {from}"),
+            })
             .unwrap_or_default();
         output::line(format!(
             "  {}: {}: {}{mended}",

@@ -4,8 +4,9 @@ use crate::cli::Globals;
 use crate::commands::wal::status::ask;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
+use crate::ownership::LocalCluster;
 use crate::repositories::{Which, refused};
-use repository::{RepositoryConfig, adopt, begin_anew};
+use repository::{RepositoryConfig, adopt, begin_anew, survey};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -54,6 +55,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         confirm(&question(&config), args.yes)?;
         begin_anew(&config, &known).await
     } else {
+        if args.id.is_none() {
+            check_new_id(&args.which, &config).await?;
+        }
         adopt(&config, args.id.as_deref()).await
     };
     let (id, written) = adopted.map_err(refused)?;
@@ -77,6 +81,27 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         ))?;
     }
     Ok(())
+}
+
+/// A new ID makes the agents that know the previous one reject the repository, so only an owner may assign it.
+async fn check_new_id(which: &Which, config: &RepositoryConfig) -> Result<(), Failure> {
+    let Some(local) = LocalCluster::find(which)? else {
+        return Ok(());
+    };
+    let found = survey(config).await.map_err(refused)?;
+    let owners: Vec<&str> = found.lines.iter().filter_map(|it| it.owner.as_deref()).collect();
+    if found.id.is_some() || owners.is_empty() || owners.iter().any(|id| local.has_id(id)) {
+        return Ok(());
+    }
+    Err(Failure::Refused {
+        id: "not-owner".to_owned(),
+        message: format!(
+            "cannot assign a new ID to repository \"{}\": it contains only the data of other clusters ({})",
+            config.name,
+            owners.join(", ")
+        ),
+        next: "Run the command on a node of an owner, or specify the ID with --id.".to_owned(),
+    })
 }
 
 fn question(config: &RepositoryConfig) -> String {

@@ -2,6 +2,7 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
+use crate::ownership::check_owner;
 use crate::repositories::{Which, refused};
 use repository::{Copied, Repository, copy};
 use serde::Serialize;
@@ -66,6 +67,8 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         );
         return Err(Failure::refused("nothing-archived", message));
     }
+    let targets: Vec<_> = lines.iter().map(|line| (&to, line)).collect();
+    check_owner(&which(args, &args.to), &targets).await?;
     let mut done = Vec::new();
     for line in lines {
         let mut meter = Meter::of(&format!("{} to {}", args.from, args.to));
@@ -105,14 +108,17 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     })
 }
 
-async fn open(args: &Args, name: &str) -> Result<(Repository, Option<String>), Failure> {
-    let which = Which {
+fn which(args: &Args, name: &str) -> Which {
+    Which {
         config: args.config.clone(),
         repository: Some(name.to_owned()),
         cluster: args.cluster.clone(),
         incarnation: args.incarnation.clone(),
-    };
-    let (config, cluster) = which.read()?;
+    }
+}
+
+async fn open(args: &Args, name: &str) -> Result<(Repository, Option<String>), Failure> {
+    let (config, cluster) = which(args, name).read()?;
     let repository = Repository::open(&config).await.map_err(refused)?;
     Ok((repository, cluster))
 }

@@ -45,6 +45,12 @@ fn print(inspected: &Inspected) -> Result<(), Failure> {
             time(line.oldest_ms),
             time(line.newest_ms)
         ))?;
+        if let Some(owner) = &line.owner {
+            output::line(format!("    owner: cluster {owner}"))?;
+        }
+        if let Some(key) = &line.current_key {
+            output::line(format!("    current encryption key: {key}"))?;
+        }
         for (folder, heap) in &line.heaps {
             output::line(format!(
                 "    {folder:<10} {:>8} objects  {:>10}",

@@ -2,9 +2,11 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter};
+use crate::ownership::LocalCluster;
 use crate::repositories::{Which, refused};
-use repository::{Rekeyed, Secret, rekey};
+use repository::{Line, Rekeyed, Repository, RepositoryConfig, Secret, predecessors, rekey, rekey_only};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 #[derive(Serialize)]
@@ -24,16 +26,22 @@ pub async fn run(format: Format, which: &Which, old_key_file: &Path) -> Result<(
             "invalid key in file \"{shown}\": expected 64 hexadecimal digits"
         ))
     })?;
+    let (configs, cluster) = which.read_each()?;
+    let local = LocalCluster::find(which)?;
+    let mut selected = Vec::new();
+    for config in configs.into_iter().filter(RepositoryConfig::encrypts) {
+        let lines = select(which, &config, cluster.as_deref(), local.as_ref()).await?;
+        selected.push((config, lines));
+    }
     let mut all = Vec::new();
-    for config in which
-        .read_each()?
-        .0
-        .into_iter()
-        .filter(|config| config.encrypts())
-    {
+    for (config, lines) in selected {
         let mut meter = Meter::of(&config.name);
         let progress = |done: Rekeyed| meter.tell(format!("{} data keys", done.changed + done.already));
-        let rekeyed = rekey(&config, &old, progress).await.map_err(refused)?;
+        let rekeyed = match &lines {
+            Some(lines) => rekey_only(&config, lines, &old, progress).await,
+            None => rekey(&config, &old, progress).await,
+        };
+        let rekeyed = rekeyed.map_err(refused)?;
         drop(meter);
         all.push(Done {
             repository: config.name,
@@ -52,4 +60,54 @@ pub async fn run(format: Format, which: &Which, old_key_file: &Path) -> Result<(
             ))
         }),
     }
+}
+
+/// The incarnations to rotate; `None` for the whole repository. Other clusters would lose access to their backups.
+async fn select(
+    which: &Which,
+    config: &RepositoryConfig,
+    cluster: Option<&str>,
+    local: Option<&LocalCluster>,
+) -> Result<Option<Vec<Line>>, Failure> {
+    if cluster.is_none() && local.is_none() && which.incarnation.is_none() {
+        return Ok(None);
+    }
+    let repository = Repository::open(config).await.map_err(refused)?;
+    let all = repository.all_lines().await.map_err(refused)?;
+    let named = all.iter().filter(|line| {
+        cluster.is_none_or(|name| line.cluster() == name)
+            && which
+                .incarnation
+                .as_deref()
+                .is_none_or(|id| line.incarnation() == id)
+    });
+    let (mut selected, mut objection) = (BTreeSet::new(), None);
+    for line in named {
+        if let Some(local) = local
+            && let Some(failure) = local.objection(&repository, line).await?
+        {
+            objection = Some(failure);
+            continue;
+        }
+        selected.insert(line.clone());
+        if which.incarnation.is_none() {
+            selected.extend(predecessors(&repository, line).await.map_err(refused)?);
+        }
+    }
+    if selected.is_empty() && !all.is_empty() {
+        return Err(objection.unwrap_or_else(|| {
+            let message = format!(
+                "repository \"{}\" has no data for the specified cluster",
+                config.name
+            );
+            Failure::refused("nothing-archived", message)
+        }));
+    }
+    for line in all.iter().filter(|line| !selected.contains(*line)) {
+        eprintln!(
+            "skipping incarnation \"{line}\" in repository \"{}\": its key stays the same",
+            config.name
+        );
+    }
+    Ok(Some(selected.into_iter().collect()))
 }

@@ -1,9 +1,11 @@
 //! Builds and writes `node.toml`.
 
-use super::{NodeOptions, machine, private_file, refused, service};
+use super::{NodeOptions, encryption, machine, private_file, refused, service};
 use crate::failure::Failure;
 use crate::local_node::{self, text};
+use crate::pg_tools::PostgresSection;
 use proto::control::Cluster;
+use repository::RepositoryConfig;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use toml::{Table, Value, toml};
@@ -134,8 +136,15 @@ impl NodeFile {
                     .map(|it| it.trim_end_matches('/').to_owned()),
                 file.repository(),
             ),
+            (
+                encryption::OPTION,
+                path_of(&options.repository_key_file),
+                file.key_file(),
+            ),
         ];
-        let is_ignored = |option: &str| file.is_witness() && ["--repository", "--allow"].contains(&option);
+        let is_ignored = |option: &str| {
+            file.is_witness() && ["--repository", encryption::OPTION, "--allow"].contains(&option)
+        };
         match pairs
             .iter()
             .find(|(option, given, written)| given.is_some() && given != written && !is_ignored(option))
@@ -236,7 +245,11 @@ impl NodeFile {
             });
             if let Some(location) = &options.repository {
                 service::check_archive_command()?;
-                let repositories = vec![repository(location.trim_end_matches('/'))?];
+                let mut entry = repository(location.trim_end_matches('/'))?;
+                if let Some(path) = &options.repository_key_file {
+                    entry.insert("key_file".to_owned(), shown(&encryption::key_file(path)?).into());
+                }
+                let repositories = vec![entry];
                 table.extend(toml! { archive = { repositories = repositories } });
             }
         }
@@ -296,6 +309,11 @@ impl NodeFile {
             .map(|network| ("--allow", network.to_owned()));
         allowed
             .chain(self.repository().map(|location| ("--repository", location)))
+            .chain(
+                self.repository()
+                    .and(self.key_file())
+                    .map(|path| (encryption::OPTION, path)),
+            )
             .collect()
     }
 
@@ -337,6 +355,27 @@ impl NodeFile {
             .map(|bucket| format!("s3://{bucket}/{}", in_bucket("prefix").unwrap_or_default()));
         let location = bucket.or_else(|| first.get("path")?.as_str().map(str::to_owned))?;
         Some(location.trim_end_matches('/').to_owned())
+    }
+
+    /// The key file of the first repository.
+    fn key_file(&self) -> Option<String> {
+        let first = self.table.get("archive")?.get("repositories")?.get(0)?;
+        first.get("key_file")?.as_str().map(str::to_owned)
+    }
+
+    pub(super) fn repositories(&self) -> Result<Vec<RepositoryConfig>, Failure> {
+        let Some(list) = self.table.get("archive").and_then(|it| it.get("repositories")) else {
+            return Ok(Vec::new());
+        };
+        list.clone()
+            .try_into()
+            .map_err(|error| local_node::unparsable(&self.path, &error))
+    }
+
+    /// The system identifier of an existing database.
+    pub(super) fn system_id(&self) -> Option<u64> {
+        let section: PostgresSection = self.table.get("postgres")?.clone().try_into().ok()?;
+        section.system_id()
     }
 
     pub(super) fn check_belongs_to(&self, cluster: &Cluster) -> Result<(), Failure> {

@@ -16,6 +16,7 @@ mod disks;
 mod drivers;
 mod dumps;
 mod duties;
+mod encryption;
 mod exit_codes;
 mod expansions;
 mod failover;

@@ -319,6 +319,9 @@ fn unfit(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<S
     let Some(report) = view.fresh(node) else {
         return Some("is not reporting".to_owned());
     };
+    if report.archive.as_ref().is_some_and(|archive| archive.lacks_key) {
+        return Some("lacks a repository's encryption key".to_owned());
+    }
     if !archives(report) {
         return Some("has no repository".to_owned());
     }
@@ -342,7 +345,7 @@ fn unfit(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<S
 }
 
 fn archives(report: &NodeReport) -> bool {
-    report.archive.is_some()
+    report.archive.as_ref().is_some_and(|archive| !archive.lacks_key)
 }
 
 fn well(report: &NodeReport, settings: &Settings) -> bool {

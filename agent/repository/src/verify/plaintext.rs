@@ -1,0 +1,102 @@
+//! Finds unencrypted objects in an encrypted repository, and encrypts them.
+
+use super::mend::writer_for;
+use super::{Finding, Wrong};
+use crate::envelope::{self, Kind};
+use crate::error::Error;
+use crate::layout::Line;
+use crate::repository::Repository;
+use crate::store::Listed;
+use futures::StreamExt;
+use std::collections::{BTreeMap, BTreeSet};
+
+const CONCURRENCY: usize = 16;
+
+/// Adds the unencrypted objects among `chosen` to `findings`. Any other finding about an object takes precedence.
+pub(super) async fn find(
+    repository: &Repository,
+    line: &Line,
+    chosen: &[&Listed],
+    findings: &mut Vec<Finding>,
+) -> Result<(), Error> {
+    if repository.key_id().is_none() && !repository.is_encrypted(line).await? {
+        return Ok(());
+    }
+    let known: BTreeSet<&str> = findings.iter().map(|it| it.key.as_str()).collect();
+    let keys = chosen.iter().filter(|it| !known.contains(it.key.as_str()));
+    let keys: Vec<String> = keys.map(|it| it.key.clone()).collect();
+    let checks = keys.into_iter().map(|key| async move {
+        let result = is_plaintext(repository, line, &key).await;
+        (key, result)
+    });
+    let mut checks = futures::stream::iter(checks).buffered(CONCURRENCY);
+    while let Some((key, result)) = checks.next().await {
+        let (wrong, why) = match result {
+            Ok(false) | Err(Error::Missing { .. }) => continue,
+            Ok(true) => (
+                Wrong::Unencrypted,
+                "object is readable without the key".to_owned(),
+            ),
+            Err(error) => (Wrong::Unreadable, error.to_string()),
+        };
+        findings.push(Finding {
+            key,
+            wrong,
+            why,
+            mended_from: None,
+        });
+    }
+    findings.sort_by(|a, b| a.key.cmp(&b.key));
+    Ok(())
+}
+
+async fn is_plaintext(repository: &Repository, line: &Line, key: &str) -> Result<bool, Error> {
+    let header = repository.header(key).await?;
+    match header.kind {
+        _ if header.cipher.is_some() => Ok(false),
+        // Such an object contains a damaged object as it was stored.
+        Kind::Mark if key.starts_with(&format!("{}/", line.quarantines())) => {
+            let (_, damaged) = repository.read(key).await?;
+            Ok(envelope::header(&damaged).is_ok_and(|(header, _)| header.cipher.is_none()))
+        }
+        Kind::Key | Kind::Pin | Kind::Mark => Ok(false),
+        _ => Ok(true),
+    }
+}
+
+/// Replaces each unencrypted object among `findings` atomically with an encrypted one, and marks it as repaired.
+///
+/// # Errors
+/// The current key is not configured, or the store fails.
+pub async fn encrypt_in_place(
+    repository: &Repository,
+    line: &Line,
+    findings: &mut [Finding],
+) -> Result<(), Error> {
+    let mut writers: BTreeMap<String, Repository> = BTreeMap::new();
+    for finding in findings.iter_mut().filter(|it| it.wrong == Wrong::Unencrypted) {
+        let key = &finding.key;
+        // Retention deletes a data key with the backup, dump or drill that it is named after.
+        let owner = match key.split('/').collect::<Vec<_>>().as_slice() {
+            [_, _, "backups" | "dumps" | "drills", id, ..] => *id,
+            _ => "wal",
+        };
+        let writer = writer_for(repository, line, owner, &mut writers).await?;
+        let (header, content) = match repository.read(key).await {
+            Err(error) if error.is_missing() => continue,
+            read => read?,
+        };
+        // Do not bring back an object that retention is deleting.
+        if repository.exists(&line.sweep(owner)).await? || !repository.exists(key).await? {
+            continue;
+        }
+        writer
+            .put_in_place(key, header.kind, &header.name, header.about, content)
+            .await?;
+        let (stored, _) = writer.read(key).await?;
+        if stored.cipher.is_some() && stored.hash == header.hash {
+            finding.mended_from = Some(repository.name().to_owned());
+        }
+    }
+    Ok(())
+}

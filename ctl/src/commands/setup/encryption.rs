@@ -1,0 +1,90 @@
+//! Checks that a new node has the key of each encrypted repository.
+
+use super::{machine, refused};
+use crate::failure::Failure;
+use crate::output::plain;
+use repository::{Error, KeyProblem, Line, Repository, RepositoryConfig, Secret};
+use std::path::{Path, PathBuf};
+
+pub(super) const OPTION: &str = "--repository-key-file";
+
+/// The absolute path of a file that contains a valid key.
+pub(super) fn key_file(path: &Path) -> Result<PathBuf, Failure> {
+    let why = match limits::read_to_string(path) {
+        Ok(text) if Secret::parse(&text).is_some() => return machine::absolute(path),
+        Ok(_) => "expected 64 hexadecimal digits".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(refused(
+        format!(
+            "could not read the repository key from \"{}\": {why}",
+            path.display()
+        ),
+        "Copy the file from a node that has it. Only for a new repository, create it with \"openssl rand -hex 32\".",
+    ))
+}
+
+/// Fails if the agent would be rejected because of its key. The agent itself waits for an unavailable repository.
+pub(super) async fn check(repositories: &[RepositoryConfig], line: &Line) -> Result<(), Failure> {
+    for config in repositories {
+        let name = &config.name;
+        let checked = async { Repository::open(config).await?.check_key(line).await };
+        let message = match checked.await {
+            // The first agent initializes a new repository.
+            Ok(()) | Err(Error::NotThisOne { .. }) => continue,
+            Err(Error::KeyRejected { problem, .. }) => match problem {
+                KeyProblem::Missing => {
+                    format!("repository \"{name}\" is encrypted, but this node has no key")
+                }
+                KeyProblem::Different { current, configured } => {
+                    format!(
+                        "repository \"{name}\" is encrypted with key {current}, but this node has key {configured}"
+                    )
+                }
+            },
+            Err(error) => {
+                eprintln!(
+                    "could not check the encryption key: {}",
+                    plain(&error.to_string())
+                );
+                continue;
+            }
+        };
+        return Err(refused(
+            message,
+            &format!(
+                "Copy the key file from a node that has it, and specify it with {OPTION}, or as key_file in an \
+                 existing node.toml."
+            ),
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_needs_the_current_key_of_an_initialized_repository() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let keyless = RepositoryConfig::directory("main", directory.path());
+        let with_key = |digits: &str| {
+            let path = directory.path().join(digits);
+            std::fs::write(&path, digits.repeat(32)).expect("is written");
+            key_file(&path).map(|path| RepositoryConfig {
+                key_file: Some(path),
+                ..keyless.clone()
+            })
+        };
+        assert!(with_key("no").is_err());
+        let (current, wrong) = (with_key("0f").expect("valid"), with_key("1f").expect("valid"));
+        let line = Line::of_parts("main", "7");
+        let accepts =
+            async |config: &RepositoryConfig| check(std::slice::from_ref(config), &line).await.is_ok();
+        assert!(accepts(&keyless).await);
+        let repository = Repository::open_to_write(&current, None).await.expect("opens");
+        repository.for_wal(&line).await.expect("records the key");
+        assert!(accepts(&current).await && !accepts(&keyless).await && !accepts(&wrong).await);
+    }
+}

@@ -1,0 +1,157 @@
+//! Keeps a node from changing the backups of another cluster, such as those of production on a staging clone.
+
+use crate::failure::Failure;
+use crate::local_node::{self, DEFAULT_CONFIG};
+use crate::repositories::{Opened, Which, refused};
+use repository::{Line, Repository, foreign_owner};
+use serde::Deserialize;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+/// The cluster on whose node a command runs.
+pub struct LocalCluster {
+    /// Each major upgrade adds an ID; the newest is last. Empty if the node has data but has not joined a cluster.
+    ids: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Identity {
+    cluster_id: String,
+}
+
+impl LocalCluster {
+    /// Reads the state directory that the command's file names, or else that of this machine's node. Needs no agent.
+    /// Returns `None` on a host without a cluster.
+    ///
+    /// # Errors
+    /// There is a state directory, but it cannot be read.
+    pub fn find(which: &Which) -> Result<Option<LocalCluster>, Failure> {
+        let machine = || {
+            let path = std::env::var_os("PGCTL_NODE_CONFIG").map(PathBuf::from);
+            let paths = path.into_iter().chain([DEFAULT_CONFIG.into()]);
+            // A user who cannot read the node's file does not act for that node.
+            let mut files = paths.filter_map(|path| local_node::read(&path).ok());
+            files.find_map(|file| state_dir(&file))
+        };
+        let mut ids = Vec::new();
+        if let Some(directory) = state_dir(&local_node::read(&which.config)?) {
+            read_ids(&directory, &mut ids)?;
+            if ids.is_empty() && which.postgres()?.system_id().is_some() {
+                return Ok(Some(LocalCluster { ids }));
+            }
+        }
+        if ids.is_empty()
+            && let Some(directory) = machine()
+        {
+            read_ids(&directory, &mut ids)?;
+        }
+        Ok((!ids.is_empty()).then_some(LocalCluster { ids }))
+    }
+
+    pub fn has_id(&self, id: &str) -> bool {
+        self.ids.iter().any(|own| own == id)
+    }
+
+    /// The refusal to change `line`, if it belongs to another cluster.
+    ///
+    /// # Errors
+    /// The owner cannot be read.
+    pub async fn objection(&self, repository: &Repository, line: &Line) -> Result<Option<Failure>, Failure> {
+        let owner = foreign_owner(repository, line, &self.ids)
+            .await
+            .map_err(refused)?;
+        Ok(owner.map(|owner| {
+            let (name, cluster, incarnation) = (repository.name(), line.cluster(), line.incarnation());
+            let (own, remedy) = match self.ids.last() {
+                Some(id) => (
+                    format!("belongs to cluster {id}"),
+                    format!(
+                        "If that cluster is permanently gone, first run: pgctl repo take-over --repository \
+                         {name} --cluster {cluster} --incarnation {incarnation} --by {id}"
+                    ),
+                ),
+                None => (
+                    "has not joined a cluster".to_owned(),
+                    "If this node belongs to that cluster, first start its agent.".to_owned(),
+                ),
+            };
+            Failure::Refused {
+                id: "not-owner".to_owned(),
+                message: format!(
+                    "cannot change incarnation \"{line}\" in repository \"{name}\": its owner is cluster \
+                     {owner}, but this node {own}"
+                ),
+                next: format!("Nothing was changed. Run the command on a node of the owner. {remedy}"),
+            }
+        }))
+    }
+}
+
+/// Fails if this host has a cluster and another cluster owns one of `targets`.
+///
+/// # Errors
+/// As described, or one of the two clusters cannot be determined.
+pub async fn check_owner(which: &Which, targets: &[(&Repository, &Line)]) -> Result<(), Failure> {
+    let Some(local) = LocalCluster::find(which)? else {
+        return Ok(());
+    };
+    for (repository, line) in targets {
+        if let Some(objection) = local.objection(repository, line).await? {
+            return Err(objection);
+        }
+    }
+    Ok(())
+}
+
+impl Which {
+    /// [`Which::open_each`] for a command that changes the repositories.
+    ///
+    /// # Errors
+    /// As [`Which::open_each`] and [`check_owner`].
+    pub async fn open_each_to_change(&self) -> Result<Vec<Opened>, Failure> {
+        let opened = self.open_each().await?;
+        let targets: Vec<_> = opened.iter().map(|it| (&it.repository, &it.line)).collect();
+        check_owner(self, &targets).await?;
+        Ok(opened)
+    }
+}
+
+fn state_dir(file: &toml::Table) -> Option<PathBuf> {
+    local_node::text(file, "node", "state_dir").map(PathBuf::from)
+}
+
+/// The new cluster of a major upgrade has its state in a subdirectory that is named after the version.
+fn read_ids(directory: &Path, ids: &mut Vec<String>) -> Result<(), Failure> {
+    let failed = |path: &Path, why: &dyn std::fmt::Display| Failure::Refused {
+        id: "not-owner".to_owned(),
+        message: format!(
+            "could not read this node's cluster ID from \"{}\": {why}",
+            path.display()
+        ),
+        next: "Run the command with sudo, or on another node of the cluster.".to_owned(),
+    };
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(|error| failed(directory, &error))?,
+    };
+    let path = directory.join("identity.json");
+    match limits::read_to_string(&path) {
+        Ok(text) => {
+            // The agent writes a line before the JSON, and a checksum after it.
+            let json = text.strip_prefix("sealed\n").and_then(|rest| rest.lines().next());
+            let identity: Identity =
+                serde_json::from_str(json.unwrap_or(&text)).map_err(|error| failed(&path, &error))?;
+            ids.push(identity.cluster_id);
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(failed(&path, &error)),
+    }
+    for entry in entries {
+        let entry = entry.map_err(|error| failed(directory, &error))?;
+        let is_version = entry.file_name().to_string_lossy().parse::<u32>().is_ok();
+        if is_version && entry.path().is_dir() {
+            read_ids(&entry.path(), ids)?;
+        }
+    }
+    Ok(())
+}

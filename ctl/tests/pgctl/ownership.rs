@@ -1,0 +1,187 @@
+//! Commands that change a repository, run on a node of its owner, on another cluster's node, and on a host without one.
+
+use crate::agent::*;
+use repository::{Dump, DumpWriter, Line, Owner, Repository, RepositoryConfig};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+struct Site(tempfile::TempDir);
+
+impl Site {
+    /// Two encrypted repositories, each with a dump of every `(name, incarnation, owner)`.
+    fn new(clusters: &[(&str, &str, &str)]) -> Site {
+        let site = Site(tempfile::tempdir().expect("a directory"));
+        fs::write(site.path("old.key"), "0f".repeat(32)).expect("is written");
+        fs::write(site.path("new.key"), "1f".repeat(32)).expect("is written");
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        for name in ["near", "far"] {
+            let directory = site.path("repositories").join(name);
+            fs::create_dir_all(&directory).expect("a directory");
+            let config = RepositoryConfig {
+                key_file: Some(site.path("old.key")),
+                ..RepositoryConfig::directory(name, directory)
+            };
+            runtime.block_on(async {
+                let shared = Repository::open_to_write(&config, None).await.expect("opens");
+                for (cluster, incarnation, id) in clusters {
+                    let line = Line::of_parts(cluster, incarnation);
+                    let owner = Owner {
+                        cluster_id: (*id).to_owned(),
+                        at_ms: 1,
+                    };
+                    let owned = [shared.owned_by(&line, &owner).await.expect("claims")];
+                    let writer = DumpWriter::begin(&owned, &line, Dump::begun("d", &line)).await;
+                    let mut writer = writer.expect("begins");
+                    writer.write(b"rows").await.expect("is written");
+                    writer.finish(1).await.expect("ends");
+                }
+            });
+        }
+        site
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// A configuration file for the cluster name "main". `id` is the cluster of the node; `None` for a file without one.
+    fn file(&self, id: Option<&str>, key: &str) -> PathBuf {
+        let mut text = "[cluster]\nname = \"main\"\n".to_owned();
+        if let Some(id) = id {
+            let state = self.path(id);
+            fs::create_dir_all(&state).expect("a directory");
+            let identity = format!("sealed\n{{\"format\":2,\"cluster_id\":\"{id}\"}}\n00000000\n");
+            fs::write(state.join("identity.json"), identity).expect("is written");
+            text += &format!("[node]\nstate_dir = {state:?}\n");
+        }
+        for name in ["near", "far"] {
+            let (path, key) = (self.path("repositories").join(name), self.path(key));
+            text += &format!(
+                "[[archive.repositories]]\nname = \"{name}\"\npath = {path:?}\nkey_file = {key:?}\n"
+            );
+        }
+        let file = self.path(&format!("{}-{key}.toml", id.unwrap_or("none")));
+        fs::write(&file, text).expect("is written");
+        file
+    }
+
+    fn rekey(&self) -> String {
+        format!("repo rekey --old-key-file {}", self.path("old.key").display())
+    }
+
+    fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        let (mut directories, mut found) = (vec![self.path("repositories")], BTreeMap::new());
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(directory).expect("lists") {
+                let path = entry.expect("an entry").path();
+                if path.is_dir() {
+                    directories.push(path);
+                } else {
+                    found.insert(path.clone(), fs::read(path).expect("is read"));
+                }
+            }
+        }
+        found
+    }
+}
+
+/// `node` is the configuration of the machine's own node.
+fn run_on(node: &Path, file: &Path, words: &str) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_pgctl"))
+        .args(words.split(' '))
+        .args(["-o", "json", "--config"])
+        .arg(file)
+        .env_clear()
+        .env("PGCTL_ENDPOINT", nobody().to_string())
+        .env("PGCTL_NODE_CONFIG", node)
+        .output()
+        .expect("the program runs")
+}
+
+#[track_caller]
+fn succeeds(file: &Path, words: &str) {
+    let output = run_on(file, file, words);
+    assert_eq!(code(&output), 0, "{words}: {}{}", out(&output), err(&output));
+}
+
+#[track_caller]
+fn is_refused(node: &Path, file: &Path, words: &str) {
+    let output = run_on(node, file, words);
+    let printed = out(&output) + &err(&output);
+    assert!(
+        code(&output) == 1 && printed.contains("\"not-owner\""),
+        "{words}: {printed}"
+    );
+}
+
+const EXPIRE: &str = "backup expire --last 1 --grace 0s";
+const CHANGES: [&str; 3] = [EXPIRE, "backup verify --repair", "repo copy --from far --to near"];
+
+#[test]
+fn a_clone_changes_nothing_until_it_takes_over() {
+    let site = Site::new(&[("main", "7", "production")]);
+    let [production, staging, workstation] =
+        [Some("production"), Some("staging"), None].map(|id| site.file(id, "old.key"));
+    let before = site.contents();
+    for words in CHANGES.into_iter().chain(["backup pin b", "backup unpin b"]) {
+        is_refused(&staging, &staging, words);
+        is_refused(&staging, &workstation, words);
+    }
+    is_refused(&staging, &site.file(Some("staging"), "new.key"), &site.rekey());
+    succeeds(&staging, "backup verify");
+    succeeds(&staging, &format!("{EXPIRE} --preview"));
+    assert!(site.contents() == before);
+
+    for words in CHANGES {
+        succeeds(&production, words);
+        succeeds(&workstation, words);
+    }
+    succeeds(&staging, "repo take-over --by staging --yes --repository near");
+    succeeds(&staging, &format!("{EXPIRE} --repository near"));
+    is_refused(&staging, &staging, EXPIRE);
+    is_refused(&production, &production, EXPIRE);
+
+    fs::remove_file(site.path("repositories/far/repository.json")).expect("exists");
+    is_refused(&staging, &staging, "repo adopt --repository far");
+    succeeds(&production, "repo adopt --repository far");
+}
+
+#[test]
+fn an_unknown_local_cluster_is_not_taken_for_none() {
+    let site = Site::new(&[("main", "7", "production")]);
+    let file = site.file(Some("staging"), "old.key");
+    fs::write(site.path("staging/identity.json"), "").expect("is truncated");
+    is_refused(&file, &file, EXPIRE);
+
+    fs::remove_dir_all(site.path("staging")).expect("exists");
+    succeeds(&file, EXPIRE);
+    fs::create_dir_all(site.path("data/global")).expect("a directory");
+    fs::write(site.path("data/global/pg_control"), 7_u64.to_ne_bytes()).expect("is written");
+    let text = fs::read_to_string(&file).expect("is read");
+    fs::write(
+        &file,
+        format!("{text}[postgres]\ndata_dir = {:?}\n", site.path("data")),
+    )
+    .expect("is written");
+    is_refused(&file, &file, EXPIRE);
+}
+
+#[test]
+fn a_key_rotation_leaves_other_clusters_readable() {
+    let site = Site::new(&[
+        ("main", "7", "production"),
+        ("main", "8", "twin"),
+        ("shop", "9", "shop"),
+    ]);
+    let (old, new) = (
+        site.file(None, "old.key"),
+        site.file(Some("production"), "new.key"),
+    );
+    succeeds(&new, &site.rekey());
+    succeeds(&new, "backup verify --incarnation 7");
+    succeeds(&old, "backup verify --incarnation 8");
+    succeeds(&old, "backup verify --cluster shop");
+    assert_eq!(code(&run_on(&old, &old, "backup verify --incarnation 7")), 1);
+}
