@@ -322,6 +322,7 @@ impl Agent<'_> {
         handle.give_leadership_away().await;
         telemetry::expect_raft_shutdown();
         handle.shutdown().await;
+        fences::leave_kernel_lease(&node.kernel_lease).await;
         ended
     }
 

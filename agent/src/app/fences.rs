@@ -35,6 +35,9 @@ impl Agent<'_> {
 
     /// What keeps clients from a server whose lease is over; a witness has none.
     pub(super) fn start_kernel_lease(&self) -> anyhow::Result<KernelLeasing> {
+        // Also on a witness, whose HTTP port a major upgrade redirects.
+        agent_fencing::kernel_lease::remove_saved_copies()
+            .context("could not start the thread that checks nftables (check the thread limit)")?;
         let Some(postgres) = &self.config.postgres else {
             return Ok(KernelLeasing::Off);
         };
@@ -87,5 +90,14 @@ impl Agent<'_> {
         Watchdog::start(Box::new(device), fencing.watchdog_timeout_s, required, look)
             .map(Some)
             .context("could not start the watchdog thread (check the thread limit)")
+    }
+}
+
+/// Leaves the table in the kernel only if it still fences a server.
+pub(super) async fn leave_kernel_lease(leasing: &KernelLeasing) {
+    if let Some(lease) = leasing.handle() {
+        let removed = lease.carried_out(lease.prepare_for_exit());
+        // A leftover table is harmless, and must not delay the exit.
+        let _ = tokio::time::timeout(std::time::Duration::from_millis(200), removed).await;
     }
 }

@@ -4,6 +4,7 @@
 mod freezes;
 mod network;
 mod renewer;
+mod saved_rules;
 mod setting_up;
 
 use agent::lease::clock;

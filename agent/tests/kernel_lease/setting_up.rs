@@ -124,3 +124,23 @@ fn without_the_capability_automatic_does_without_and_required_says_what_is_missi
         assert!(done.status.success() && text.contains("1 passed"), "{text}");
     });
 }
+
+#[test]
+fn an_exiting_agent_leaves_only_an_armed_table() {
+    in_own_network("an_exiting_agent", || {
+        let server = echo("127.0.0.1:0");
+        let lease = started(server);
+        let has_table = || {
+            let tables = Command::new("nft").args(["list", "tables"]).output();
+            !tables.expect("nft").stdout.is_empty()
+        };
+        assert!(has_table());
+        lease.prepare_for_exit();
+        ordered(&lease, 0, Wanted::Unarmed);
+        assert!(!has_table());
+
+        assert_eq!(ordered(&lease, 1, Wanted::Closed).trouble, None);
+        assert!(has_table());
+        assert_shut(server);
+    });
+}

@@ -45,6 +45,15 @@ impl Expressions<'_> {
         })
     }
 
+    fn constant(&mut self, value: &[u8]) -> &mut Self {
+        self.add("immediate", |m| {
+            m.number(nf::NFTA_IMMEDIATE_DREG, REGISTER);
+            m.nest(nf::NFTA_IMMEDIATE_DATA, |m| {
+                m.bytes_of(nf::NFTA_DATA_VALUE, value)
+            });
+        })
+    }
+
     fn mask(&mut self, mask: &[u8], xor: &[u8]) -> &mut Self {
         self.add("bitwise", |m| {
             m.number(nf::NFTA_BITWISE_SREG, REGISTER);
@@ -148,8 +157,7 @@ impl Expressions<'_> {
     /// written. The checksum of an outgoing segment is computed after this hook.
     pub(super) fn turn_into_reset(&mut self) -> &mut Self {
         self.meta_is(libc::NFT_META_L4PROTO, libc::IPPROTO_TCP as u8)
-            .load(TRANSPORT, 13, 1)
-            .mask(&[0], &[RST_ACK])
+            .constant(&[RST_ACK])
             .add("payload", |m| {
                 m.number(nf::NFTA_PAYLOAD_SREG, REGISTER);
                 m.number(nf::NFTA_PAYLOAD_BASE, TRANSPORT);
@@ -186,13 +194,7 @@ impl Expressions<'_> {
 
     /// `dnat to :PORT`
     pub(super) fn translate_port(&mut self, port: u16) {
-        self.add("immediate", |m| {
-            m.number(nf::NFTA_IMMEDIATE_DREG, REGISTER);
-            m.nest(nf::NFTA_IMMEDIATE_DATA, |m| {
-                m.bytes_of(nf::NFTA_DATA_VALUE, &port.to_be_bytes())
-            });
-        })
-        .add("nat", |m| {
+        self.constant(&port.to_be_bytes()).add("nat", |m| {
             m.number(nf::NFTA_NAT_TYPE, libc::NFT_NAT_DNAT as u32);
             m.number(nf::NFTA_NAT_FAMILY, u32::from(nf::FAMILY));
             m.number(nf::NFTA_NAT_REG_PROTO_MIN, REGISTER);

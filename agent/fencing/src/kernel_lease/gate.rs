@@ -65,10 +65,8 @@ impl Gate {
             None => gate.make(false)?,
             Some(found) if found.ours => {
                 gate.take_over(found.flags)?;
-                match gate.batch(Place::add_suspension) {
-                    Ok(()) | Err(Errno::EEXIST) => {}
-                    Err(cause) => return Err(gate.refused(cause)),
-                }
+                // The rules can be those of another version, or of a copy that was saved on another node.
+                gate.change(Place::install_rules)?;
             }
             Some(_) => {
                 gate.armed = true;
@@ -242,6 +240,17 @@ impl Gate {
     /// What the kernel says.
     pub fn remove(mut self) -> Result<(), KernelLeaseError> {
         self.change(Place::remove)
+    }
+
+    /// Removes the table unless it is armed. Arming it later recreates it.
+    pub(super) fn remove_if_unarmed(&mut self) -> Result<(), KernelLeaseError> {
+        if self.armed {
+            return Ok(());
+        }
+        match self.batch(Place::remove) {
+            Ok(()) | Err(Errno::ENOENT) => Ok(()),
+            Err(cause) => Err(self.refused(cause)),
+        }
     }
 
     /// Makes the table, in place of another one if that `exists`. Tried with the protection that newer kernels give,

@@ -66,6 +66,8 @@ struct Order {
     wanted: Wanted,
     /// See [`Gate::keep_connections`].
     keep_until: Option<ClockReading>,
+    /// See [`KernelLease::prepare_for_exit`].
+    is_exiting: bool,
 }
 
 impl Order {
@@ -98,6 +100,7 @@ impl KernelLease {
                 epoch: Epoch(0),
                 wanted: state,
                 keep_until: None,
+                is_exiting: false,
             }),
             wake: Condvar::new(),
             standing: watch::channel(Standing {
@@ -134,6 +137,16 @@ impl KernelLease {
     pub fn keep_connections(&self, until: ClockReading) -> u64 {
         let mut order = self.shared.lock();
         order.keep_until = Some(until);
+        order.number += 1;
+        self.shared.wake.notify_one();
+        order.number
+    }
+
+    /// Removes the table unless it is armed, because nft 1.0.6 cannot load its own listing of a persistent table without
+    /// an owner. Returns the number of the order, without waiting.
+    pub fn prepare_for_exit(&self) -> u64 {
+        let mut order = self.shared.lock();
+        order.is_exiting = true;
         order.number += 1;
         self.shared.wake.notify_one();
         order.number
@@ -196,6 +209,11 @@ impl Shared {
                 && let Err(error) = gate.keep_connections(until)
             {
                 tracing::warn!(%error, "could not protect client connections during a suspension");
+            }
+            if order.is_exiting
+                && let Err(error) = gate.remove_if_unarmed()
+            {
+                tracing::warn!(%error, "could not remove the nftables table of the kernel lease");
             }
             let failed = !matches!(outcome, Ok(()) | Err(KernelLeaseError::TooLate));
             self.standing.send_modify(|standing| {
@@ -296,6 +314,7 @@ mod tests {
                 epoch: Epoch(epoch),
                 wanted,
                 keep_until: None,
+                is_exiting: false,
             };
             order.take(Epoch(new_epoch), new_wanted);
             assert_eq!(order.number == 8, taken, "{situation}");

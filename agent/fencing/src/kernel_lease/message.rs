@@ -50,6 +50,13 @@ impl Messages {
         self.one(SUBSYSTEM | kind, libc::NLM_F_ACK as u16, FAMILY, 0, fill);
     }
 
+    /// Starts again, with a request for all matching objects. The end of the list is its confirmation.
+    pub(super) fn dump(&mut self, kind: u16, fill: impl FnOnce(&mut Messages)) {
+        self.restart();
+        self.one(SUBSYSTEM | kind, libc::NLM_F_DUMP as u16, FAMILY, 0, fill);
+        self.confirmations = 1;
+    }
+
     /// Starts again, with a batch: the kernel does all of it at one instant, or nothing.
     pub(super) fn batch(&mut self, fill: impl FnOnce(&mut Messages)) {
         self.restart();
@@ -147,9 +154,9 @@ pub(super) struct Answer<'a> {
 }
 
 impl Answer<'_> {
-    /// For `NLMSG_ERROR`: the error, 0 for a confirmation. `None` for any other message.
+    /// For `NLMSG_ERROR` and `NLMSG_DONE`: the error, 0 for a confirmation. `None` for any other message.
     pub(super) fn errno(&self) -> Option<i32> {
-        if i32::from(self.kind) != libc::NLMSG_ERROR {
+        if ![libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&i32::from(self.kind)) {
             return None;
         }
         // A mangled answer is no confirmation.

@@ -22,6 +22,7 @@ mod netfilter;
 mod place;
 mod redirect;
 mod ruleset;
+mod saved_copies;
 mod socket;
 mod start;
 
@@ -30,4 +31,5 @@ pub use gate::{Clock, Gate, GateState};
 pub use keeper::{KernelLease, Standing, Wanted};
 pub use place::Place;
 pub use redirect::{Redirect, Redirects};
+pub use saved_copies::remove_saved_copies;
 pub use start::{KernelLeaseStartError, KernelLeasing, probe};

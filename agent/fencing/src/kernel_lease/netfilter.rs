@@ -15,6 +15,7 @@ pub(super) mod message {
     pub(in super::super) const DELTABLE: u16 = libc::NFT_MSG_DELTABLE as u16;
     pub(in super::super) const NEWCHAIN: u16 = libc::NFT_MSG_NEWCHAIN as u16;
     pub(in super::super) const NEWRULE: u16 = libc::NFT_MSG_NEWRULE as u16;
+    pub(in super::super) const GETRULE: u16 = libc::NFT_MSG_GETRULE as u16;
     pub(in super::super) const DELRULE: u16 = libc::NFT_MSG_DELRULE as u16;
     pub(in super::super) const NEWSET: u16 = libc::NFT_MSG_NEWSET as u16;
     pub(in super::super) const NEWSETELEM: u16 = libc::NFT_MSG_NEWSETELEM as u16;
@@ -32,6 +33,7 @@ pub(super) const NFTA_LIST_ELEM: u16 = 1;
 
 pub(super) const NFTA_TABLE_NAME: u16 = 1;
 pub(super) const NFTA_TABLE_FLAGS: u16 = 2;
+pub(super) const NFTA_TABLE_HANDLE: u16 = 4;
 pub(super) const NFTA_TABLE_USERDATA: u16 = 6;
 
 pub(super) const NFTA_CHAIN_TABLE: u16 = 1;

@@ -10,6 +10,7 @@ use super::expression::{Expressions, Port};
 use super::message::Messages;
 use super::netfilter::{self as nf, message};
 use super::place::digest_of;
+use super::saved_copies::reset_rules;
 use super::socket::Netlink;
 use nix::errno::Errno;
 use std::net::SocketAddr;
@@ -62,24 +63,18 @@ impl Redirects {
             if redirects.is_empty() {
                 return table(m, message::DELTABLE, 0);
             }
+            reset_rules(m, &self.table);
             for (chain, hook) in [
                 ("prerouting", libc::NF_INET_PRE_ROUTING),
                 ("output", libc::NF_INET_LOCAL_OUT),
             ] {
                 self.chain(m, chain, hook);
-                // Without a handle: every rule of the chain.
-                m.change(message::DELRULE, 0, |m| self.name_chain(m, chain));
                 for redirect in redirects {
                     self.rule(m, chain, *redirect);
                 }
             }
         });
         Netlink::open()?.ask(&messages, |_| {})
-    }
-
-    fn name_chain(&self, m: &mut Messages, chain: &str) {
-        m.text(nf::NFTA_RULE_TABLE, &self.table);
-        m.text(nf::NFTA_RULE_CHAIN, chain);
     }
 
     fn chain(&self, m: &mut Messages, name: &str, hook: i32) {
@@ -96,7 +91,8 @@ impl Redirects {
 
     fn rule(&self, m: &mut Messages, chain: &str, redirect: Redirect) {
         m.change(message::NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, |m| {
-            self.name_chain(m, chain);
+            m.text(nf::NFTA_RULE_TABLE, &self.table);
+            m.text(nf::NFTA_RULE_CHAIN, chain);
             m.nest(nf::NFTA_RULE_EXPRESSIONS, |m| {
                 let mut rule = Expressions(m);
                 rule.port_is(Port::Destination, redirect.from.port());

@@ -32,6 +32,7 @@ use super::expression::{Expressions, Port, jump_to};
 use super::message::Messages;
 use super::netfilter::{self as nf, message};
 use super::place::Place;
+use super::saved_copies::reset_rules;
 
 /// Identifies the table's owner and layout. A table with another layout is replaced, which disconnects the clients of a
 /// running server. Increment the number only for a change that makes an existing table unusable.
@@ -78,6 +79,12 @@ impl Place {
     /// Makes the whole table, unarmed.
     pub(super) fn create(&self, m: &mut Messages, flags: u32) {
         self.table_message(m, CREATE_NEW, flags);
+        self.install_rules(m);
+    }
+
+    /// Replaces all rules, and adds missing sets and chains. The sets keep their elements, and so the lease its state.
+    pub(super) fn install_rules(&self, m: &mut Messages) {
+        reset_rules(m, &self.table);
         self.set(m, 1, ARMED, 0, false);
         self.set(m, 2, LEASE, libc::NFT_SET_MAP as u32, true);
         for (id, turn) in [(3, Turn::A), (4, Turn::B)] {
@@ -126,8 +133,8 @@ impl Place {
         self.add_suspension(m);
     }
 
-    /// Adds the rules that drop packets instead of resetting their connections. A released agent's table lacks them.
-    pub(super) fn add_suspension(&self, m: &mut Messages) {
+    /// Adds the rules that drop packets instead of resetting their connections.
+    fn add_suspension(&self, m: &mut Messages) {
         self.set(m, 5, SUSPENDED, libc::NFT_SET_TIMEOUT as u32, false);
         for (chain, held, port) in [
             ("requests", "held_requests", Port::Destination),
@@ -232,7 +239,7 @@ impl Place {
     }
 
     fn set(&self, m: &mut Messages, id: u32, name: &str, flags: u32, verdicts: bool) {
-        m.change(message::NEWSET, CREATE_NEW, |m| {
+        m.change(message::NEWSET, CREATE, |m| {
             m.text(nf::NFTA_SET_TABLE, &self.table);
             m.text(nf::NFTA_SET_NAME, name);
             m.number(nf::NFTA_SET_FLAGS, flags);
@@ -246,7 +253,7 @@ impl Place {
     }
 
     fn chain(&self, m: &mut Messages, name: &str, hook: Option<i32>) {
-        m.change(message::NEWCHAIN, CREATE_NEW, |m| {
+        m.change(message::NEWCHAIN, CREATE, |m| {
             m.text(nf::NFTA_CHAIN_TABLE, &self.table);
             m.text(nf::NFTA_CHAIN_NAME, name);
             if let Some(hook) = hook {
@@ -314,10 +321,12 @@ pub(super) fn comment_text(user_data: &[u8]) -> Option<&str> {
 
 /// A comment as the `nft` program writes and shows it: kind, length, text with a zero.
 fn comment(m: &mut Messages, kind: u16, text: &str) {
-    m.bytes_with(kind, |bytes| {
-        // Our comments are far below the 128 bytes that `nft` allows.
-        bytes.extend([nf::UDATA_COMMENT, (text.len() + 1) as u8]);
-        bytes.extend(text.as_bytes());
-        bytes.push(0);
-    });
+    m.bytes_with(kind, |bytes| write_comment(bytes, text));
+}
+
+pub(super) fn write_comment(bytes: &mut Vec<u8>, text: &str) {
+    // Our comments are far below the 128 bytes that `nft` allows.
+    bytes.extend([nf::UDATA_COMMENT, (text.len() + 1) as u8]);
+    bytes.extend(text.as_bytes());
+    bytes.push(0);
 }
