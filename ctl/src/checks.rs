@@ -29,20 +29,27 @@ impl Severity {
     }
 }
 
-/// What a question is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scope {
-    Server,
-    /// It is asked in each of them.
-    Database,
+/// Where a check gets its findings.
+#[derive(Clone, Copy)]
+enum Source {
+    /// A query that runs once.
+    Server(&'static str),
+    /// A query that runs in each database.
+    Database(&'static str),
+    /// This machine, unless the command names a server.
+    Host(fn() -> Vec<HostFinding>),
+}
+
+pub struct HostFinding {
+    pub evidence: String,
+    pub hint: String,
 }
 
 /// One question. Its rows are findings: the evidence, and what mends it.
 pub struct Check {
     id: &'static str,
     severity: Severity,
-    scope: Scope,
-    sql: &'static str,
+    source: Source,
 }
 
 /// A question that is asked once.
@@ -50,8 +57,7 @@ pub const fn server(id: &'static str, severity: Severity, sql: &'static str) -> 
     Check {
         id,
         severity,
-        scope: Scope::Server,
-        sql,
+        source: Source::Server(sql),
     }
 }
 
@@ -60,8 +66,16 @@ pub const fn database(id: &'static str, severity: Severity, sql: &'static str) -
     Check {
         id,
         severity,
-        scope: Scope::Database,
-        sql,
+        source: Source::Database(sql),
+    }
+}
+
+/// A check of the machine that runs the command.
+pub const fn host(id: &'static str, severity: Severity, inspect: fn() -> Vec<HostFinding>) -> Check {
+    Check {
+        id,
+        severity,
+        source: Source::Host(inspect),
     }
 }
 
@@ -107,13 +121,13 @@ struct Report {
 
 impl Report {
     async fn ask(&mut self, client: &Client, database: Option<&str>, checks: &[Check]) {
-        let scope = match database {
-            None => Scope::Server,
-            Some(_) => Scope::Database,
-        };
         let own = || database.map(str::to_owned);
-        for check in checks.iter().filter(|check| check.scope == scope) {
-            match client.rows(check.sql).await {
+        for check in checks {
+            let ((Source::Server(sql), None) | (Source::Database(sql), Some(_))) = (check.source, database)
+            else {
+                continue;
+            };
+            match client.rows(sql).await {
                 Ok(rows) => self.findings.extend(rows.iter().map(|row| Finding {
                     id: check.id,
                     severity: check.severity,
@@ -126,6 +140,20 @@ impl Report {
                     database: own(),
                     why: cause(&error),
                 }),
+            }
+        }
+    }
+
+    fn inspect_host(&mut self, checks: &[Check]) {
+        for check in checks {
+            if let Source::Host(inspect) = check.source {
+                self.findings.extend(inspect().into_iter().map(|found| Finding {
+                    id: check.id,
+                    severity: check.severity,
+                    database: None,
+                    evidence: found.evidence,
+                    mend: found.hint,
+                }));
             }
         }
     }
@@ -188,10 +216,12 @@ pub async fn metrics(name: &str, args: &Common, checks: &[Check]) -> Result<Exit
     ))?;
     output::line(format!("# TYPE {name} gauge"))?;
     for check in checks {
-        if report
-            .unanswered
-            .iter()
-            .any(|question| question.id == check.id || question.id == "connect")
+        let was_skipped = matches!(check.source, Source::Host(_)) && args.names_a_server();
+        if was_skipped
+            || report
+                .unanswered
+                .iter()
+                .any(|question| question.id == check.id || question.id == "connect")
         {
             continue;
         }
@@ -216,6 +246,9 @@ async fn look(args: &Common, checks: &[Check]) -> Result<Report, Failure> {
     let client = server.connect(None).await?;
     let mut report = Report::default();
     report.ask(&client, None, checks).await;
+    if !args.names_a_server() {
+        report.inspect_host(checks);
+    }
     let names = client.rows(DATABASES).await;
     let names = names.map_err(|error| Failure::refused("no-databases", cause(&error)))?;
     for name in names.into_iter().flatten().flatten() {

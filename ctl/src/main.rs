@@ -21,6 +21,7 @@ mod recovery_wait;
 #[cfg(test)]
 mod reference;
 mod repositories;
+mod saved_firewall;
 mod server;
 mod session;
 mod table_restore;

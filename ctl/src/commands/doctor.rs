@@ -1,15 +1,17 @@
 //! `pgctl doctor`: what clogs a server before it stops.
 
 use super::Frame;
-use crate::checks::{self, Check, Severity, database, server};
+use crate::checks::{self, Check, Severity, database, host, server};
 use crate::failure::Failure;
 use crate::output::{self, Format};
+use crate::saved_firewall;
 use agent_core::timing::TimingProfile;
 use std::process::ExitCode;
 
 /// Check a server for bloat, old transactions, retained WAL and invalid indexes
 ///
-/// On a node, it also names the fastest timing profile that the delays between the agents allow.
+/// On a node, it also names the fastest timing profile that the delays between the agents allow, and checks
+/// that the saved firewall rules do not contain pgctl's nftables tables.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -174,6 +176,8 @@ const CHECKS: &[Check] = &[
                 'Enable hot_standby_feedback, or increase max_standby_streaming_delay.'
          FROM pg_stat_database WHERE pg_is_in_recovery() AND conflicts > 0",
     ),
+    host("saved-firewall", Severity::Warning, saved_firewall::saved_tables),
+    host("firewall-unreadable", Severity::Note, saved_firewall::unreadable_files),
     database(
         "invalid-index",
         Severity::Warning,
