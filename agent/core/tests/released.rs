@@ -1,10 +1,9 @@
 //! What agents of commit 0b0d566 can read. They share logs, snapshots and messages with today's until the feature level rises, and
 //! refuse settings and commands that they do not know.
 //!
-//! `released/0b0d566.txt` lists every field and variant that the core's serialized types had in that commit. It was made by this
-//! test from that commit's sources: `PGCTL_TEST_SHAPES_OF=<its agent/core/src> cargo test -p agent-core --test released`.
+//! `released/COMMIT.txt` lists every field and variant that the core's serialized types had in a release.
 
-use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, Release, SyncRule};
+use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, FEATURE_LEVEL, Release, SyncRule};
 use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::TimelineId;
 use agent_core::time::WallTime;
@@ -52,8 +51,24 @@ const ALWAYS_WRITTEN: [&str; 4] = [
     "ControlFile.min_recovery_timeline",
 ];
 
-/// A field or variant of a serialized type, and the attributes of serde that it has.
-type Shapes = BTreeMap<String, String>;
+/// The latest release's list, and its feature level.
+const FROZEN: &str = include_str!("released/48344fd7.txt");
+const FROZEN_LEVEL: u64 = 3;
+
+/// A field or variant of a serialized type.
+#[derive(Clone)]
+struct Shape {
+    attributes: String,
+    declaration: String,
+}
+
+impl Shape {
+    fn is_omitted_by_default(&self) -> bool {
+        self.attributes.contains("default") && self.attributes.contains("skip_serializing_if")
+    }
+}
+
+type Shapes = BTreeMap<String, Shape>;
 
 /// Of all serialized types in `folder`: `Type.field`, `Type::Variant` and `Type::Variant.field`. Reads what rustfmt writes.
 fn shapes_of(folder: &Path) -> Shapes {
@@ -89,7 +104,10 @@ fn shapes_of(folder: &Path) -> Shapes {
                 None => attributes.clear(),
                 Some(_) if indent == 0 => item = None,
                 Some((name, is_enum)) => {
-                    let attributes = std::mem::take(&mut attributes);
+                    let shape = Shape {
+                        attributes: std::mem::take(&mut attributes),
+                        declaration: line.to_owned(),
+                    };
                     let word = line.trim_start_matches("pub ").trim_start_matches("pub(super) ");
                     let word: String = word
                         .chars()
@@ -97,17 +115,21 @@ fn shapes_of(folder: &Path) -> Shapes {
                         .collect();
                     match (is_enum, indent) {
                         (_, _) if word.is_empty() => {}
-                        (false, 4) => drop(shapes.insert(format!("{name}.{word}"), attributes)),
+                        (false, 4) => drop(shapes.insert(format!("{name}.{word}"), shape)),
                         (true, 4) => {
                             variant = format!("{name}::{word}");
-                            shapes.insert(variant.clone(), attributes);
+                            shapes.insert(variant.clone(), shape);
                             // Short ones stand on one line.
                             let fields = line.split_once('{').map_or("", |(_, fields)| fields);
                             for field in fields.split(',').filter_map(|field| field.split_once(": ")) {
-                                shapes.insert(format!("{variant}.{}", field.0.trim()), String::new());
+                                let shape = Shape {
+                                    attributes: String::new(),
+                                    declaration: format!("{}: {}", field.0, field.1),
+                                };
+                                shapes.insert(format!("{variant}.{}", field.0.trim()), shape);
                             }
                         }
-                        (true, 8) => drop(shapes.insert(format!("{variant}.{word}"), attributes)),
+                        (true, 8) => drop(shapes.insert(format!("{variant}.{word}"), shape)),
                         _ => {}
                     }
                 }
@@ -134,24 +156,31 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
+fn current_shapes() -> Shapes {
+    shapes_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"))
+}
+
+#[test]
+#[ignore = "writes a fixture"]
+fn write_the_list_of_this_commit() {
+    let path = std::env::var_os("PGCTL_TEST_FIXTURES").expect("PGCTL_TEST_FIXTURES names the file");
+    assert!(!Path::new(&path).exists(), "a released list is never rewritten");
+    let names: Vec<String> = current_shapes().into_keys().collect();
+    fs::write(path, names.join("\n") + "\n").expect("written");
+}
+
 #[test]
 fn whatever_is_new_is_left_out_where_older_agents_read() {
-    if let Some(folder) = std::env::var_os("PGCTL_TEST_SHAPES_OF") {
-        let shapes: Vec<String> = shapes_of(Path::new(&folder)).into_keys().collect();
-        let into = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/0b0d566.txt");
-        fs::write(into, shapes.join("\n") + "\n").expect("written");
-        return;
-    }
     let released: BTreeSet<&str> = RELEASED.lines().collect();
     assert!(released.len() > 300, "only {} names", released.len());
-    let now = shapes_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    let now = current_shapes();
     let gone: Vec<&&str> = released.iter().filter(|name| !now.contains_key(**name)).collect();
     assert!(
         gone.is_empty(),
         "older agents write these, and need them: {gone:?}"
     );
     let types: BTreeSet<&str> = released.iter().map(|name| type_of(name)).collect();
-    for (name, attributes) in &now {
+    for (name, shape) in &now {
         // Types that are new are only reached through something that is.
         if released.contains(name.as_str()) || !types.contains(type_of(name)) {
             continue;
@@ -160,7 +189,7 @@ fn whatever_is_new_is_left_out_where_older_agents_read() {
         let is_field = owner.is_some();
         let in_a_later_variant = owner.is_some_and(|owner| LATER_VARIANTS.contains(&owner));
         let listed = LATER_VARIANTS.contains(&name.as_str()) || ALWAYS_WRITTEN.contains(&name.as_str());
-        let left_out = attributes.contains("default") && attributes.contains("skip_serializing_if");
+        let left_out = shape.is_omitted_by_default();
         assert!(
             listed || in_a_later_variant || (is_field && left_out),
             "{name} is not known to agents of commit 0b0d566. A field: #[serde(default, skip_serializing_if = ...)], and \
@@ -171,11 +200,90 @@ fn whatever_is_new_is_left_out_where_older_agents_read() {
 }
 
 #[test]
-fn no_field_or_variant_of_869b924_is_removed() {
-    let now = shapes_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
-    let released = include_str!("released/869b924.txt").lines();
+fn no_released_field_or_variant_is_removed() {
+    let now = current_shapes();
+    let released = include_str!("released/869b924.txt").lines().chain(FROZEN.lines());
     let removed: Vec<&str> = released.filter(|name| !now.contains_key(*name)).collect();
     assert!(removed.is_empty(), "released agents write {removed:?}");
+}
+
+/// The types that a Raft log entry or a snapshot can contain.
+fn replicated_types(shapes: &Shapes) -> BTreeSet<&str> {
+    let serialized: BTreeSet<&str> = shapes.keys().map(|name| type_of(name)).collect();
+    let mut found = BTreeSet::new();
+    let mut pending = vec!["ClusterState", "Command"];
+    while let Some(next) = pending.pop() {
+        if !found.insert(next) {
+            continue;
+        }
+        for (_, shape) in shapes.iter().filter(|(name, _)| type_of(name) == next) {
+            // The first word is the name of the field or variant.
+            let words = shape
+                .declaration
+                .trim()
+                .split(|c: char| !c.is_alphanumeric())
+                .skip(1);
+            pending.extend(words.filter(|word| serialized.contains(word)));
+        }
+    }
+    found
+}
+
+/// The additions to replicated types that agents of the latest release would reject or drop, if this code had `level`.
+fn incompatible_additions(shapes: &Shapes, level: u64) -> Vec<&str> {
+    let frozen: BTreeSet<&str> = FROZEN.lines().collect();
+    let frozen_types: BTreeSet<&str> = frozen.iter().map(|name| type_of(name)).collect();
+    let replicated = replicated_types(shapes);
+    let is_incompatible = |name: &str, shape: &Shape| {
+        let owner = name.rsplit_once('.').map(|(owner, _)| owner);
+        let extends_released =
+            owner.is_some_and(|owner| frozen.contains(owner) || frozen_types.contains(owner));
+        level <= FROZEN_LEVEL || (extends_released && !shape.is_omitted_by_default())
+    };
+    shapes
+        .iter()
+        .filter(|(name, _)| !frozen.contains(name.as_str()) && replicated.contains(type_of(name)))
+        .filter(|(name, shape)| is_incompatible(name, shape))
+        .map(|(name, _)| name.as_str())
+        .collect()
+}
+
+#[test]
+fn new_replicated_state_has_a_new_feature_level() {
+    let shapes = current_shapes();
+    let added = incompatible_additions(&shapes, FEATURE_LEVEL);
+    assert!(
+        added.is_empty(),
+        "feature level {FROZEN_LEVEL} is released without {added:?}. Raise FEATURE_LEVEL, write these only from the new \
+         level on, and give each new field #[serde(default, skip_serializing_if = ...)]"
+    );
+}
+
+#[test]
+fn additions_to_replicated_types_are_detected() {
+    let mut released = current_shapes();
+    released.retain(|name, _| FROZEN.lines().any(|line| line == name));
+    let omitted = "#[serde(default, skip_serializing_if = \"is_zero\")]";
+    // Whether the addition is accepted without and with a new level.
+    for (name, attributes, accepted) in [
+        ("ClusterState.added", omitted, [false, true]),
+        ("ClusterState.added", "", [false, false]),
+        ("ProcedureRecord.added", "#[serde(default)]", [false, false]),
+        ("FenceReceipt.added", omitted, [false, true]),
+        ("Command::Added", "", [false, true]),
+        ("Command::Inherit.added", "", [false, false]),
+        ("NodeReport.added", omitted, [true, true]),
+    ] {
+        let mut shapes = released.clone();
+        let shape = Shape {
+            attributes: attributes.to_owned(),
+            declaration: String::new(),
+        };
+        shapes.insert(name.to_owned(), shape);
+        let found =
+            [FROZEN_LEVEL, FROZEN_LEVEL + 1].map(|level| incompatible_additions(&shapes, level).is_empty());
+        assert_eq!(found, accepted, "{name} {attributes}");
+    }
 }
 
 fn type_of(name: &str) -> &str {

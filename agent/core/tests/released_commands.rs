@@ -1,11 +1,11 @@
-//! Commands and states written by commit 869b924. `released/README.md` describes the corpus.
+//! Commands and states written by released commits. `released/README.md` describes the corpora.
 
 use agent_core::cluster::{ClusterState, Command};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-fn corpus() -> Vec<Value> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/869b924.jsonl");
+fn corpus(commit: &str) -> Vec<Value> {
+    let path = format!("{}/tests/released/{commit}.jsonl", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(path).expect("the corpus is readable");
     text.lines()
         .map(|line| serde_json::from_str(line).expect("JSON"))
@@ -14,7 +14,7 @@ fn corpus() -> Vec<Value> {
 
 #[test]
 fn released_commands_round_trip_and_have_the_same_outcome() {
-    for case in corpus() {
+    for case in corpus("869b924") {
         let command: Command = serde_json::from_str(&case["command"].to_string()).unwrap();
         let mut state: ClusterState = serde_json::from_str(&case["state"].to_string()).unwrap();
         assert_eq!(serde_json::to_value(&command).unwrap(), case["command"]);
@@ -25,13 +25,68 @@ fn released_commands_round_trip_and_have_the_same_outcome() {
     }
 }
 
+/// Replaces top-level fields. `changes` has `set` and `unset`.
+fn patch(state: &mut Value, changes: &Value) {
+    let fields = state.as_object_mut().expect("an object");
+    fields.extend(changes["set"].as_object().cloned().expect("an object"));
+    for name in changes["unset"].as_array().expect("an array") {
+        fields.remove(name.as_str().expect("a name"));
+    }
+}
+
+/// Blanks the messages, which each version may word differently. Only they contain spaces.
+fn without_messages(mut value: Value) -> Value {
+    match &mut value {
+        Value::String(text) if text.contains(' ') => *text = "(message)".to_owned(),
+        Value::Array(items) => items.iter_mut().for_each(|it| *it = without_messages(it.take())),
+        Value::Object(fields) => fields
+            .values_mut()
+            .for_each(|it| *it = without_messages(it.take())),
+        _ => {}
+    }
+    value
+}
+
+/// Agents of two versions apply the same log at level 3, so any difference would make their states diverge.
 #[test]
-fn the_corpus_has_every_released_command() {
-    let names = include_str!("released/869b924.txt").lines();
+fn commands_at_feature_level_3_have_the_released_effect() {
+    let mut before = serde_json::json!({});
+    for (line, case) in (1..).zip(corpus("48344fd7")) {
+        patch(&mut before, &case["before"]);
+        let mut after = before.clone();
+        patch(&mut after, &case["after"]);
+        let command: Command = serde_json::from_str(&case["command"].to_string()).unwrap();
+        let mut state: ClusterState = serde_json::from_str(&before.to_string()).unwrap();
+        let context = format!("line {line}: a change to {command:?} or its state needs a new feature level");
+        assert_eq!(
+            serde_json::to_value(&command).unwrap(),
+            case["command"],
+            "{context}"
+        );
+        assert_eq!(serde_json::to_value(&state).unwrap(), before, "{context}");
+        let outcome = serde_json::to_value(state.apply(&command)).unwrap();
+        assert_eq!(
+            without_messages(outcome),
+            without_messages(case["outcome"].clone()),
+            "{context}"
+        );
+        let state = serde_json::to_value(&state).unwrap();
+        assert_eq!(without_messages(state), without_messages(after), "{context}");
+    }
+}
+
+#[test]
+fn each_corpus_has_every_released_command() {
+    check_commands("869b924", include_str!("released/869b924.txt"));
+    check_commands("48344fd7", include_str!("released/48344fd7.txt"));
+}
+
+fn check_commands(commit: &str, names: &str) {
     let variants = names
+        .lines()
         .filter_map(|name| name.strip_prefix("Command::"))
         .filter(|name| !name.contains('.'));
     let released: BTreeSet<String> = variants.map(str::to_lowercase).collect();
     let tag = |case: &Value| case["command"]["do"].as_str().unwrap().replace('-', "");
-    assert_eq!(corpus().iter().map(tag).collect::<BTreeSet<_>>(), released);
+    assert_eq!(corpus(commit).iter().map(tag).collect::<BTreeSet<_>>(), released);
 }
