@@ -11,8 +11,12 @@ use proto::peer::{Batch, entry, record};
 use serde_json::Value;
 use std::path::Path;
 
-/// The fixture directories of 0b0d566 and 869b924.
-const RELEASES: [&str; 2] = ["../tests/released", "../tests/released/869b924"];
+/// The fixture directories of 0b0d566, 869b924 and 48344fd7.
+const RELEASES: [&str; 3] = [
+    "../tests/released",
+    "../tests/released/869b924",
+    "../tests/released/48344fd7",
+];
 
 fn fixture(release: &str, name: &str) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(release).join(name);

@@ -116,22 +116,23 @@ fn copy(from: &Path, to: &Path) {
 /// `released/README.md` says how it was made.
 #[tokio::test]
 async fn a_repository_of_the_released_version_is_whole() {
-    check_released("tests/released/world").await;
-    check_released("tests/released/869b924").await;
+    check_released("tests/released/world", material::Records::Noise).await;
+    check_released("tests/released/869b924", material::Records::Noise).await;
+    check_released("tests/released/48344fd7", material::Records::Valid).await;
 }
 
-async fn check_released(fixture: &str) {
+async fn check_released(fixture: &str, records: material::Records) {
     let folder = quick_folder();
     let world = World(folder.path().to_owned());
     copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture), &world.0);
     let made = material::noted::<String>(&world.read_notes(), "made");
     assert!(!made.is_empty(), "{fixture} has no backup");
-    exam::examine(&world, material::Records::Noise, true, fixture).await;
+    exam::examine(&world, records, true, fixture).await;
 
     life::replace_backups(World(world.0.clone()))
         .await
         .expect(fixture);
-    exam::examine(&world, material::Records::Noise, false, fixture).await;
+    exam::examine(&world, records, false, fixture).await;
     let repository = repository::Repository::open(&world.near()).await.expect("opens");
     let left = repository::backups(&repository, &material::line())
         .await

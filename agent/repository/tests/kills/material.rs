@@ -89,7 +89,7 @@ pub fn source() -> Source {
     }
 }
 
-/// The segments in the released fixtures have a page header, but no valid record.
+/// The segments in the fixtures before 0.3.0 have a page header, but no valid record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Records {
     Valid,

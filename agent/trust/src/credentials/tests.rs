@@ -74,8 +74,15 @@ async fn agents_and_admins_of_one_secret_know_each_other() {
 
 /// `tests/released/README.md` describes the fixtures.
 #[tokio::test]
-async fn credentials_of_released_commit_869b924_are_accepted() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/869b924");
+async fn credentials_of_released_commits_are_accepted() {
+    check_released("869b924").await;
+    check_released("48344fd7").await;
+}
+
+async fn check_released(commit: &str) {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/released")
+        .join(commit);
     let server = agent(&dir.join("cluster.key"));
     // Clients have stored this CA certificate as their `sslrootcert`.
     let ca = fs::read_to_string(dir.join("server-ca.crt")).expect("readable");

@@ -1,15 +1,23 @@
 //! Rolling upgrades from each released commit. `make test-full AREA=released` builds the releases and runs these tests.
 
-use crate::scene::{RECOVERY, Scene};
+mod workload;
+
+use crate::scene::{RECOVERY, Scene, check, written};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use workload::Workload;
 
 /// The first release. It has neither cluster secrets nor feature levels.
 const FIRST_RELEASE: &str = "0b0d566";
+
+/// Whether the release has procedure records and block-level backups, which a [`Workload`] needs.
+fn supports_workload(released: &Path) -> bool {
+    !released.ends_with(FIRST_RELEASE) && !released.ends_with("869b924")
+}
 
 /// The binaries of a release: the subdirectory `commit` of `PGCTL_TEST_RELEASED`.
 fn released(commit: &str) -> Option<PathBuf> {
@@ -121,7 +129,10 @@ async fn old_cluster(lab: &Lab, name: &str, released: &Path) -> Result<Scene> {
     if released.ends_with(FIRST_RELEASE) {
         builder = builder.without_secret("the first release does not support one");
     }
-    let mut cluster = builder.build()?;
+    let mut cluster = match supports_workload(released) {
+        true => workload::build(lab, builder)?,
+        false => builder.build()?,
+    };
     for name in ["n1", "n2", "n3"] {
         cluster.node_mut(name).programs = Some(released.to_owned());
     }
@@ -138,6 +149,11 @@ async fn rolling_upgrade_from_869b924() -> Result<()> {
     rolling_upgrade("869b924", 2).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolling_upgrade_from_48344fd7() -> Result<()> {
+    rolling_upgrade("48344fd7", 3).await
+}
+
 /// Upgrades one agent at a time under load, with a failover at each stage.
 async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     let Some(released) = released(commit) else {
@@ -150,6 +166,10 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
         scene.others[0].clone(),
         scene.others[1].clone(),
     );
+    let workload = match supports_workload(&released) {
+        true => Some(Workload::start(&scene.cluster, &released, &first).await?),
+        false => None,
+    };
 
     // One standby's agent is upgraded, taken back, and upgraded again.
     for programs in [None, Some(released.as_path()), None] {
@@ -163,6 +183,11 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
         !level_rises || level["held_back_by"].to_string().contains(&first),
         "{level}"
     );
+    if workload.is_some() {
+        // Each version builds on a backup of the other.
+        workload::back_up(&scene.cluster, &one).await?;
+        workload::back_up(&scene.cluster, &first).await?;
+    }
 
     lose_the_primary(&mut scene).await?;
     replace_agent(&mut scene, &other, None).await?;
@@ -195,8 +220,13 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     if level_rises {
         an_old_agent_is_not_let_in(&mut scene, &released).await?;
     }
-    scene.end().await?;
-    Ok(())
+    let Some(workload) = workload else {
+        return scene.end().await.map(drop);
+    };
+    workload.finish(&scene.cluster).await?;
+    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    check(&scene.cluster, &primary, &written(scene.writer).await?).await?;
+    workload.verify(&scene.cluster, &primary).await
 }
 
 /// One without its state, for it could not read what the newer one has written.
@@ -262,7 +292,11 @@ async fn what_the_released_version_writes() -> Result<()> {
             run(&scene, words)?;
         }
     }
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    if supports_workload(&released) {
+        Workload::start(&scene.cluster, &released, &primary).await?;
+        run(&scene, "procedure pause rollout")?;
+    }
     lose_the_primary(&mut scene).await?;
     let other = scene.cluster.wait_for_primary(RECOVERY).await?;
     let standby = scene
@@ -276,24 +310,31 @@ async fn what_the_released_version_writes() -> Result<()> {
     run(&scene, &format!("member maintenance {standby} on"))?;
     let status = run(&scene, "status -o json")?;
     std::fs::create_dir_all(into.join("state"))?;
+    let status = status.replace(&lab.dir().display().to_string(), "/lab");
     std::fs::write(into.join("status.json"), status)?;
     let node = scene.cluster.node_mut(&other);
     node.power_off()?;
     let state_dir = node.config.node.state_dir.clone();
     for file in std::fs::read_dir(&state_dir)?.flatten() {
-        if file.file_type()?.is_file() {
+        // The output of PostgreSQL's programs contains paths, and no agent reads it.
+        let name = file.file_name().display().to_string();
+        let is_output = name.ends_with(".log") && !["raft.log", "audit.log"].contains(&name.as_str());
+        if file.file_type()?.is_file() && !is_output {
             std::fs::copy(file.path(), into.join("state").join(file.file_name()))?;
         }
     }
     scene.cluster.node_mut(&other).start().await?;
     scene.cluster.wait_for_primary(RECOVERY).await?;
+    drop(scene.writer.stop().await);
     // It writes one after 2,000 entries; a setting that stays as it is makes none.
     let snapshot = state_dir.join("raft.snapshot");
     for bytes in 2_000_001.. {
         if snapshot.exists() {
             break;
         }
-        run(&scene, &format!("config set max_lag_bytes={bytes}"))?;
+        let setting = format!("max_lag_bytes={bytes}");
+        let change = || async { released_pgctl(&released, &scene.cluster, &["config", "set", &setting]) };
+        wait_until("the rate limit allows another change", RECOVERY, change).await?;
     }
     std::fs::copy(&snapshot, into.join("raft.snapshot"))?;
     Ok(())
