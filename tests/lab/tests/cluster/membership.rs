@@ -215,7 +215,7 @@ async fn remove(cluster: &Cluster, name: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "shrink", |cluster| cluster.data_nodes(4)).await?;
+    let mut scene = Scene::start(&lab, "shrink", |cluster| cluster.data_nodes(4).timing("default")).await?;
     let [down, third, second] = &scene.others.clone()[..] else {
         anyhow::bail!("expected three standbys");
     };
