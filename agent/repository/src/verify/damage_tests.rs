@@ -238,7 +238,8 @@ async fn what_differs_in_two_repositories_is_not_mended() {
         now: String::new(),
         diverged: false,
     };
-    rig.repositories[1].put_wal(&file, &source).await.expect("is put");
+    let archiver = rig.repositories[1].for_wal(&line()).await.expect("has the key");
+    archiver.put_wal(&file, &source).await.expect("is put");
     let path = rig.path(0, &segment_key(5));
     let mut object = fs::read(&path).expect("is there");
     let at = object.len() - 20;
