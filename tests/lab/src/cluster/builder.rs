@@ -111,13 +111,14 @@ impl ClusterBuilder {
         self
     }
 
-    /// Another one beside it, encrypted with the key in that file.
+    /// Adds a repository that is encrypted with the key in that file.
     pub fn encrypted_repository(mut self, name: &str, path: &Path, key: &Path) -> Self {
         let mut entry = toml::Table::new();
         entry.insert("name".to_owned(), name.into());
         entry.insert("path".to_owned(), path.display().to_string().into());
         entry.insert("key_file".to_owned(), key.display().to_string().into());
-        if let Some(toml::Value::Array(all)) = self.archive.get_mut("repositories") {
+        let repositories = self.archive.entry("repositories");
+        if let toml::Value::Array(all) = repositories.or_insert_with(|| toml::Value::Array(Vec::new())) {
             all.push(entry.into());
         }
         self
