@@ -134,8 +134,9 @@ impl<'a> Selection<'a> {
             if covered.contains(&entry.id) || entry.kind == "INDEX ATTACH" {
                 continue;
             }
-            let mut causes = self.toc.dependencies(entry);
-            if let Some(cause) = causes.find(|cause| affected.contains(&cause.id)) {
+            let causes = self.toc.dependencies(entry);
+            let causes = causes.filter(|cause| affected.contains(&cause.id));
+            if let Some(cause) = causes.max_by_key(|cause| cause.is_relation()) {
                 warnings.push(format!(
                     "{} is not restored, although it depends on {}",
                     entry.describe(),
