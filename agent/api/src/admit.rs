@@ -200,7 +200,8 @@ pub(super) fn allow_failover(
     accept_data_loss: bool,
 ) -> Result<(), Status> {
     let to = state.name_of(risk.target);
-    if state.holder == Some(risk.target) {
+    let is_blocked_standby = risk.target_ready && !risk.acknowledged_is_safe;
+    if state.holder == Some(risk.target) && !(is_blocked_standby && accept_data_loss) {
         let message = format!("node \"{to}\" is already the lease holder");
         return Err(refusal::conflict(
             "already-primary",

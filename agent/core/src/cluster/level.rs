@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 /// * 2: clients can be refused; major upgrades; switchovers at a time to come; tags, `sync_site`, PostgreSQL's own settings; pauses that end.
 /// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; procedure records and conflicts;
 ///   options, inheritance and port forwarding in upgrades.
-pub const FEATURE_LEVEL: u64 = 3;
+/// * 4: a manual failover to the lease holder itself.
+pub const FEATURE_LEVEL: u64 = 4;
 
 /// What the coordinator's gate found, and in which state of the cluster.
 ///

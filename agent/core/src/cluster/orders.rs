@@ -122,7 +122,9 @@ impl ClusterState {
             ));
         };
         self.admit(ProcedureKind::ManualFailover)?;
-        if holder == to {
+        // If the holder's data directory was replaced by a copy and no other node has the commits, only an accepted
+        // loss can promote it again.
+        if holder == to && !(accept && self.level >= 4) {
             return Err(conflict(
                 "already-primary",
                 format!(

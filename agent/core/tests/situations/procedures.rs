@@ -231,7 +231,7 @@ pub fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
 /// Below the feature level, the list is derived from the procedures themselves.
 fn assert_records_match(state: &ClusterState, context: &str) {
     let derived = ClusterState {
-        level: FEATURE_LEVEL - 1,
+        level: agent_core::cluster::PROCEDURE_LEVEL - 1,
         ..state.clone()
     };
     let mut expected: Vec<_> = derived
@@ -324,7 +324,7 @@ fn a_procedure_that_older_agents_started_gets_its_record_with_the_feature_level(
         .filter(|(kind, ..)| !["reinit", "password-rotation"].contains(kind))
     {
         let mut state = serving(SyncMode::Quorum);
-        state.level = FEATURE_LEVEL - 1;
+        state.level = agent_core::cluster::PROCEDURE_LEVEL - 1;
         state.apply(&start(kind, "old")).unwrap();
         assert!(
             !serde_json::to_string(&state).unwrap().contains("procedures"),

@@ -42,6 +42,40 @@ async fn a_moved_node_rejoins_and_its_old_machine_is_refused() -> Result<()> {
     scene.end().await.map(drop)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_node_serves_its_copied_data_after_confirmation() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "copied").data_nodes(1);
+    let mut cluster = builder.timing("default").build()?;
+    cluster.start().await?;
+    let name = cluster.wait_for_primary(RECOVERY).await?;
+    let create = "CREATE TABLE t AS SELECT generate_series(1, 1000) AS id";
+    cluster.node(&name).sql(create).await?;
+    let confirm = ["failover", "--to", &name, "--accept-data-loss", "--yes"];
+    ensure!(
+        !cluster.pgctl(&confirm).await?.status.success(),
+        "a serving primary was replaced"
+    );
+
+    cluster.node_mut(&name).power_off()?;
+    let data = cluster.node(&name).data_dir()?.to_owned();
+    let original = data.with_extension("original");
+    std::fs::rename(&data, &original)?;
+    copy(&original, &data).await?;
+    cluster.node_mut(&name).start().await?;
+    wait_until("explain suggests the confirmation", RECOVERY, || async {
+        let output = cluster.pgctl_ok(&["explain", "--shut"]).await?;
+        ensure!(output.contains(&format!("failover --to {name}")), "{output}");
+        Ok(())
+    })
+    .await?;
+    cluster.pgctl_ok(&confirm).await?;
+    let rows = cluster.node(&name).sql("SELECT count(*) FROM t").await?;
+    ensure!(rows == [[Some("1000".to_owned())]], "{rows:?}");
+    ensure!(cluster.node(&name).says("/primary").await);
+    Ok(())
+}
+
 /// Prepares a machine with another address, and with the name and a copy of the state directory of `original`.
 async fn clone_of(cluster: &Cluster, original: &str) -> Result<Node> {
     let mut clone = cluster.spare("n9")?;

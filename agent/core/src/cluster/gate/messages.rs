@@ -16,7 +16,22 @@ pub(super) fn uncovered(state: &ClusterState, rule: &Quorum, released: &Pledged,
         .copied()
         .filter(|member| !member.is_in(released));
     let missing = of(absent.collect());
+    let is_replaced = rule
+        .primary
+        .is_some_and(|it| released.contains_key(&it.node) && !it.is_in(released));
     match rule.shortfall(released) {
+        None if is_replaced => Reason::shut(
+            id,
+            format!(
+                "in epoch {}, only {primary} had every acknowledged commit, and its data directory has since been \
+                 copied or replaced",
+                rule.epoch
+            ),
+            format!(
+                "Put the original data directory back. If this copy is the latest data, run \"pgctl failover --to \
+                 {primary} --accept-data-loss\"."
+            ),
+        ),
         None => Reason::shut(
             id,
             format!(
