@@ -168,7 +168,14 @@ impl<'a> Selection<'a> {
         let others = others.into_iter().filter(|entry| entry.section != Section::Data);
         let (before, mut after): (Vec<_>, Vec<_>) =
             others.partition(|entry| entry.section == Section::PreData);
+        // Attaching creates the inherited triggers, so a partition can enable or disable them only afterward.
+        let trigger_states: Vec<_> = after
+            .extract_if(.., |entry| {
+                entry.kind == "TRIGGER" && entry.definition.trim_start().starts_with("ALTER ")
+            })
+            .collect();
         after.extend(attachments);
+        after.extend(trigger_states);
         (before, after)
     }
 

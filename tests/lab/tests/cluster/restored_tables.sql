@@ -12,6 +12,7 @@ CREATE TABLE "Old Sales".h1 PARTITION OF "Old Sales"."it's ""old""" FOR VALUES W
 CREATE INDEX events_customer ON events (customer);
 CREATE STATISTICS events_stats ON id, customer FROM events;
 CREATE TRIGGER touch AFTER INSERT ON events FOR EACH ROW EXECUTE FUNCTION touch();
+ALTER TABLE events_new DISABLE TRIGGER touch;
 CREATE POLICY own ON events USING (customer = 1);
 ALTER TABLE events ENABLE ROW LEVEL SECURITY;
 GRANT SELECT, UPDATE (s) ON events TO pg_monitor;
