@@ -63,7 +63,7 @@ Examples:
     )]
     TakeOver {
         /// ID of the new owning cluster, as shown in its agents' logs and by `pgctl status -o json`
-        #[arg(long, value_name = "CLUSTER_ID")]
+        #[arg(long, value_name = "CLUSTER_ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         by: String,
         /// Do not prompt for confirmation
         #[arg(long, short = 'y')]

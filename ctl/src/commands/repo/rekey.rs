@@ -105,7 +105,8 @@ async fn select(
     }
     for line in all.iter().filter(|line| !selected.contains(*line)) {
         eprintln!(
-            "skipping incarnation \"{line}\" in repository \"{}\": its key stays the same",
+            "skipping incarnation \"{line}\" in repository \"{}\": its key stays the same, so keep that key for as \
+             long as you need its backups",
             config.name
         );
     }
