@@ -1,4 +1,4 @@
-# Everything that needs more than one cargo command. `make` alone lists it.
+# Build, test, benchmark and installation targets. `make` without arguments lists them.
 
 SHELL := /bin/bash -o pipefail
 .DEFAULT_GOAL := help
@@ -8,7 +8,7 @@ LINT_RUST := 1.95
 # For `make install` and `make package`.
 PREFIX ?= /usr/local
 UNIT_DIR ?= /etc/systemd/system
-# Where the programs are. Named by the caller (in the environment, too), they are installed as they are.
+# Directory of the binaries. If the caller sets it, as an argument or in the environment, they are not rebuilt.
 BUILT ?= target/release
 
 .PHONY: help
@@ -26,7 +26,7 @@ build: ## Build optimized pgctl, pgctl-agent and pgctl-wal binaries
 .PHONY: demo
 demo: ## Show a failover and a switchover under load; KEEP=1 leaves the cluster running
 	@scripts/install-deps demo
-	@# Without optimisations, and as the tests are built: half the time to the first look, and nothing to build for `make test`.
+	@# Use the unoptimized test profile: it halves the build time, and `make test` reuses the result.
 	@servers=$$(scripts/test-servers) && cargo build --workspace --bins --locked && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/debug/demo $(if $(filter 1 yes true,$(KEEP)),--keep)
 

@@ -1,5 +1,6 @@
--- What an expansion has to know of tables: all that hangs on their columns. Two placeholders, with a colon: an array of names,
--- and the role that carries schema changes out. Partitions come with the tables that they are parts of, parents first.
+-- Returns the table metadata for an expansion, including every object that depends on the columns. The caller replaces
+-- two placeholders that start with a colon: an array of table names, and the role that executes schema changes.
+-- The partitions of each table are included, parents first.
 WITH asked AS (
   SELECT n.written, coalesce(pg_catalog.to_regclass(n.written), pg_catalog.to_regclass('public.' || n.written))::pg_catalog.oid AS oid
   FROM pg_catalog.unnest(:tables) n(written)

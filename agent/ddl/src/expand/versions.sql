@@ -1,4 +1,4 @@
--- The versions of a schema that there are, and when each was last written by.
+-- Returns the schema versions, with the times of the last writes through the old and the new version.
 SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_object(
   'version', v.version, 'state', v.state, 'expansion', v.expansion,
   'begun_unix', extract(epoch FROM v.begun)::bigint, 'changed_unix', extract(epoch FROM v.changed)::bigint,

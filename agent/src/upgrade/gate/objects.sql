@@ -50,7 +50,7 @@ WITH candidates (classid, objid, relid, owner, acl, definition) AS (
     WHERE coalesce(o.schema, '') !~ '^(pg_|pgctl$|pgctl_upgrade$|information_schema$)'
         AND NOT EXISTS (SELECT FROM pg_class r JOIN pg_namespace n ON n.oid = r.relnamespace
             WHERE r.oid = c.relid AND n.nspname ~ '^(pg_|pgctl$|pgctl_upgrade$)')
-        -- Row types, array types and the like come and go with another object.
+        -- Row types, array types and similar types are created and dropped with another object.
         AND NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, d.objsubid, d.deptype) = (c.classid, c.objid, 0, 'i'))
 ), items (exempt, rank, name, definition, establish, remove) AS (
     SELECT exempt, 0, replace(type, ' ', '-') || ':' || identity, definition, NULL, NULL FROM objects

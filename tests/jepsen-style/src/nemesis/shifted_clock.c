@@ -1,5 +1,6 @@
-/* Loaded into an agent (LD_PRELOAD): its wall clock is off by as many seconds as a file says, which may change at any time.
-   Every other clock is the true one. libfaketime would do this too, but breaks absolute sleeps on the monotonic clock. */
+/* LD_PRELOAD library that shifts an agent's wall clock by the number of seconds in the file PGCTL_JEPSEN_CLOCK, which
+   may change at any time. Other clocks are unaffected. libfaketime is not used because it breaks absolute sleeps on
+   the monotonic clock. */
 
 #define _GNU_SOURCE
 #include <fcntl.h>
