@@ -5,6 +5,7 @@ SHELL := /bin/bash -o pipefail
 
 # Warnings are errors only on this compiler, so that the new lints of a later release do not break CI.
 LINT_RUST := 1.95
+DENY_WARNINGS = $(findstring rustc $(LINT_RUST).,$(shell rustc --version))
 # For `make install` and `make package`.
 PREFIX ?= /usr/local
 UNIT_DIR ?= /etc/systemd/system
@@ -31,9 +32,11 @@ demo: ## Show a failover and a switchover under load; KEEP=1 leaves the cluster 
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/debug/demo $(if $(filter 1 yes true,$(KEEP)),--keep)
 
 .PHONY: lint
-lint: ## Run rustfmt and clippy checks
+lint: ## Run rustfmt, clippy, rustdoc, and the offline checks of cargo-deny
 	cargo fmt --all --check
-	cargo clippy --workspace --all-targets --locked $(if $(findstring rustc $(LINT_RUST).,$(shell rustc --version)),-- -D warnings)
+	cargo clippy --workspace --all-targets --locked $(if $(DENY_WARNINGS),-- -D warnings)
+	$(if $(DENY_WARNINGS),RUSTDOCFLAGS="$$RUSTDOCFLAGS -D warnings" )cargo doc --workspace --no-deps --document-private-items --locked
+	scripts/cargo-deny --locked --log-level error check bans licenses sources
 
 .PHONY: test
 test: deps ## Run the quick tier: unit tests, and a real cluster for each guarantee
